@@ -159,23 +159,6 @@ var correctHandlers = map[string]Deliver{
 // generousTimeout allows for a busy machine.
 const generousTimeout = 2 * time.Minute
 
-func TestToolsPassCorrectHandlers(t *testing.T) {
-	t.Parallel()
-	for name, deliver := range correctHandlers {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			Hammer(t, openShop(t), deliver, WithTimeout(generousTimeout))
-			CrashPoints(t, openShop(t), deliver, WithTimeout(generousTimeout))
-			recorded := Record(t, openShop(t))
-			for range 2 {
-				if _, err := deliver(t.Context(), recorded.DB(), 0); err != nil {
-					t.Error(err)
-				}
-			}
-		})
-	}
-}
-
 // A handler that changes no row passes if it stores a response, or with WithoutRows.
 func TestHandlersThatChangeNoRow(t *testing.T) {
 	t.Parallel()
@@ -385,39 +368,6 @@ func stateless(deliver Deliver) func(*testing.T) Deliver {
 	return func(*testing.T) Deliver { return deliver }
 }
 
-func TestToolsFindWrongHandlers(t *testing.T) {
-	t.Parallel()
-	for _, handler := range wrongHandlers {
-		for tool, want := range map[string]string{"Hammer": handler.wantHammer, "CrashPoints": handler.wantCrashPoints} {
-			t.Run(handler.name+"/"+tool, func(t *testing.T) {
-				t.Parallel()
-				db := openShop(t)
-				timeout := generousTimeout
-				if handler.name == "a handler that hangs" {
-					timeout = 3 * time.Second // This is long enough to reach the statement that hangs.
-				}
-				requireFailure(t, want, func(test *fakeTest) { tools[tool](test, db, handler.deliver(t), WithTimeout(timeout)) })
-				requireCleanedUp(t, db)
-			})
-		}
-	}
-}
-
-// The handler's goroutine has lost the tool's label, because its call has another context.
-func TestTimeoutNamesThePositionOfAHandlerWithItsOwnContext(t *testing.T) {
-	t.Parallel()
-	db := openShop(t)
-	release := make(chan struct{})
-	defer close(release)
-	hangs := func(_ context.Context, db *gorm.DB, event int) (any, error) {
-		return idempotency.Do(db.WithContext(context.Background()), "shop", eventID(event), nil, func(*gorm.DB) error {
-			<-release
-			return errTry
-		})
-	}
-	requireFailure(t, "timed out after 3s at .*handlers_test.go", func(test *fakeTest) { Hammer(test, db, hangs, WithTimeout(3*time.Second)) })
-}
-
 var tools = map[string]func(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option){
 	"Hammer":      func(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) { Hammer(t, db, deliver, opts...) },
 	"CrashPoints": CrashPoints,
@@ -466,22 +416,6 @@ func TestCrashesAtCommit(t *testing.T) {
 	const want = "[[false true] [true true]]"
 	if got != want && got != "[[true true] [false true]]" {
 		t.Errorf("got %s, want %s", got, want)
-	}
-}
-
-// Only exempt tables and headers may change with each delivery.
-func TestExemptNames(t *testing.T) {
-	t.Parallel()
-	var requests atomic.Int64
-	noisy := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		_, err := deliver(ctx, db, event)
-		header := map[string][]string{"X-Request-Id": {fmt.Sprint(requests.Add(1))}}
-		return &idempotency.Result{Header: header}, errors.Join(err, writeAudit(db, "delivered"))
-	}
-	for _, tool := range tools {
-		tool(t, openShop(t), noisy, WithExempt("public.audits", "x-request-id"))
-		requireFailure(t, "audits: INSERT", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("stocks", "X-Request-Id")) })
-		requireFailure(t, "different response.*X-Request-Id", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("audits")) })
 	}
 }
 

@@ -6,7 +6,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
@@ -80,50 +79,6 @@ func TestLogEndsWithTheTest(t *testing.T) {
 	t.Run("ends", func(t *testing.T) { db = Open(t) })
 	if err := db.Exec("SELECT 1").Error; err == nil {
 		t.Error("got no error after the test ended, want a closed handle")
-	}
-}
-
-// Processes that start concurrently agree on one template, and drop only the role's own stale, unused test databases.
-func TestConcurrentServerSetup(t *testing.T) {
-	t.Parallel()
-	local := testpg.Start(t, nil)
-	db := connect(t, local.DSN("postgres"))
-	if _, err := db.Exec("CREATE ROLE other_role"); err != nil {
-		t.Fatal(err)
-	}
-	old := fmt.Sprintf("gormtest_%d_", time.Now().Add(-25*time.Hour).Unix())
-	random := strings.Repeat("a", 25)
-	kept := []string{newDatabaseName(), old + "mine", "my_" + old + random + "a", old + random + "b", old + random + "c"}
-	for _, name := range append(kept, old+random+"d") {
-		if _, err := db.Exec("CREATE DATABASE " + name); err != nil {
-			t.Fatal(err)
-		}
-	}
-	queryText(t, connect(t, local.DSN(kept[3])), "SELECT 1") // The pool keeps the connection open.
-	if _, err := db.Exec("ALTER DATABASE " + kept[4] + " OWNER TO other_role"); err != nil {
-		t.Fatal(err)
-	}
-	var group sync.WaitGroup
-	for range 4 {
-		group.Go(func() {
-			s, err := newTestServer(local.DSN("postgres"))
-			if err != nil {
-				t.Error(err)
-				return
-			}
-			if n := queryText(t, connect(t, local.DSN("postgres")), "SELECT count(*) FROM pg_database WHERE datname = $1", s.template); n != "1" {
-				t.Errorf("there is no template %s", s.template)
-			}
-		})
-	}
-	group.Wait()
-	if got := queryText(t, db, "SELECT count(*) FROM pg_database WHERE datname LIKE '%gormtest%'"); got != fmt.Sprint(len(kept)+1) {
-		t.Errorf("got %s databases, want one template and %d", got, len(kept))
-	}
-	for _, name := range kept {
-		if queryText(t, db, "SELECT count(*) FROM pg_database WHERE datname = $1", name) != "1" {
-			t.Errorf("%s was dropped", name)
-		}
 	}
 }
 

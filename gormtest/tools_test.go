@@ -11,15 +11,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/stdlib"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
-	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // openShopWith is openShop with a custom configuration.
@@ -38,49 +35,6 @@ func openShopWith(t testing.TB, server postgres.Config, settings gorm.Config, co
 		t.Fatal(err)
 	}
 	return createShopTables(t, db)
-}
-
-// The tools keep the handle's configuration, but send each statement separately.
-func TestToolsWorkOnAnyHandle(t *testing.T) {
-	t.Parallel()
-	testpg.Require(t)
-	for name, open := range map[string]func(t testing.TB) *gorm.DB{
-		"prepared statements": func(t testing.TB) *gorm.DB {
-			return openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{PrepareStmt: true}, idempotency.Config{Table: "my_keys"})
-		},
-		"simple protocol": func(t testing.TB) *gorm.DB {
-			server := postgres.Config{DSN: DSN(t), PreferSimpleProtocol: true}
-			return openShopWith(t, server, gorm.Config{SkipDefaultTransaction: true}, idempotency.Config{})
-		},
-		"pipelined": func(t testing.TB) *gorm.DB {
-			config, err := pgx.ParseConfig(DSN(t))
-			if err != nil {
-				t.Fatal(err)
-			}
-			return openShopWith(t, postgres.Config{Conn: pipeline.OpenDB(stdlib.GetConnector(*config))}, gorm.Config{}, idempotency.Config{})
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			for _, tool := range tools {
-				tool(t, open(t), deliver, WithEvents(5))
-				requireFailure(t, "stocks: UPDATE", func(test *fakeTest) {
-					tool(test, open(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-						return nil, errors.Join(sell(db), db.Transaction(func(tx *gorm.DB) error {
-							_, err := deliver(ctx, tx, event)
-							return err
-						}))
-					})
-				})
-			}
-			RequireSingleConn(t, open(t), func(db *gorm.DB) error {
-				_, err := deliver(t.Context(), db, 0)
-				return err
-			})
-		})
-	}
-	mocked, _ := NewMock(t)
-	requireFailure(t, "requires the pgx driver", func(test *fakeTest) { Record(test, mocked) })
 }
 
 func TestJournalLogsEveryChange(t *testing.T) {

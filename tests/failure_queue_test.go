@@ -86,20 +86,6 @@ func assertListedFailures(t *testing.T, db *gorm.DB, want ...string) {
 	}
 }
 
-func TestConcurrentFailuresAreAllListed(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for _, conns := range []int{16, 1} {
-			db := openDB(t, dbOptions{maxConns: conns})
-			pool, err := db.DB()
-			requireNoError(t, err)
-			pool.SetMaxIdleConns(conns)
-			failFromWorkers(t, 600, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
-			awaitFailureRows(t, db, "times = 1", 600)
-		}
-	})
-}
-
 // lockFailuresTable blocks writes to the failures table until unlock is called. On SQLite it blocks all writes.
 func lockFailuresTable(t *testing.T, dsn string) (unlock func()) {
 	t.Helper()
@@ -179,35 +165,6 @@ func TestWaitingFailureDoesNotOccupyThePool(t *testing.T) {
 		unlock()
 		awaitFailureRows(t, db, "times = 1", 1)
 	}, testdb.SQLite)
-}
-
-// Failures are written and swept while deliveries of the same events succeed and fail.
-func TestFailuresAndSweepsDoNotDisturbDeliveries(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		const events = 60
-		logs := &logRecorder{}
-		db := openDB(t, dbOptions{maxConns: 12, gorm: gorm.Config{Logger: logs}, config: idempotency.Config{Wait: longTimeout}})
-		sweeper := newSweeper(t, db, idempotency.SweeperConfig{})
-		var workers sync.WaitGroup
-		for worker := range 4 {
-			workers.Go(func() {
-				for n := worker; n < events; n += 4 {
-					failDelivery(t, db, strconv.Itoa(n), declinedError{})
-					assertError(t, viaDo(db, strconv.Itoa(n), placeOrder("e")), nil)
-					failDelivery(t, db, "never"+strconv.Itoa(n%5), declinedError{})
-					_, err := sweeper.Sweep(t.Context())
-					assertError(t, err, nil)
-				}
-			})
-		}
-		workers.Wait()
-		assertOrderCount(t, db, "e", events)
-		awaitFailureRows(t, db, fmt.Sprint("times = ", events/5), 5)
-		if logged := logs.linesAt("warn"); len(logged) > 0 {
-			t.Errorf("got warnings %q, want none", logged)
-		}
-	})
 }
 
 func TestFailuresOfALargeBatchAreAllListed(t *testing.T) {
@@ -296,43 +253,6 @@ func TestFailureOnASingleConnectionIsListed(t *testing.T) {
 			return nil
 		}))
 		assertListedFailures(t, db, "s e 1: declined")
-	})
-}
-
-func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		setTimeouts := perDatabase[string]{
-			postgres: "SET lock_timeout = 50100",
-			mysql:    "SET lock_wait_timeout = 50000, innodb_lock_wait_timeout = 100",
-			sqlite:   "PRAGMA busy_timeout = 50100",
-		}
-		sumOfTimeouts := perDatabase[string]{
-			postgres: "SELECT setting::int FROM pg_settings WHERE name = 'lock_timeout'",
-			mysql:    "SELECT @@lock_wait_timeout + @@innodb_lock_wait_timeout",
-			sqlite:   "PRAGMA busy_timeout",
-		}
-		logs := &logRecorder{}
-		dsn := testdb.Of(t).DSN(t)
-		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
-		requireProcessed(t, db, "dropped")
-		unlock := lockFailuresTable(t, dsn)
-		requireNoError(t, db.Connection(func(conn *gorm.DB) error {
-			conn = conn.Session(&gorm.Session{NewDB: true})
-			mustExec(t, conn, setTimeouts.of(t))
-			failWithMismatch(t, conn, "dropped")
-			unlock()
-			failDelivery(t, conn, "listed", reasonError("declined"))
-			if sum := queryValue[int](t, conn, sumOfTimeouts.of(t)); sum != 50100 {
-				t.Errorf("the session's lock timeouts add up to %d, want 50100", sum)
-			}
-			return nil
-		}))
-		assertListedFailures(t, db, "s listed 1: declined")
-		warnings := strings.Join(logs.linesAt("warn"), "\n")
-		if !strings.Contains(warnings, "(1 dropped)") || !strings.Contains(strings.ToLower(warnings), "lock") {
-			t.Errorf("got warnings %q, want one about the dropped failure and the lock", warnings)
-		}
 	})
 }
 

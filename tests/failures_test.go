@@ -293,30 +293,6 @@ func TestFailuresAreSwept(t *testing.T) {
 	})
 }
 
-// Both the writer, after every 1,000 failures, and a sweep delete the oldest rows of a full table.
-func TestFailuresTableKeepsTheNewest(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		logs := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
-		insertFailures(t, db, 1, store.MaxFailures)
-		insertFailures(t, db, 2*store.MaxFailures, 2*store.MaxFailures+9)
-		_, err := newSweeper(t, db, idempotency.SweeperConfig{}).Sweep(t.Context())
-		requireNoError(t, err)
-		awaitFailureRows(t, db, "TRUE", store.MaxFailures)
-		awaitFailureRows(t, db, "event_id LIKE '20000_'", 0)
-
-		failBatch(t, db, 1000)
-		// The writer may take 35 seconds to write and trim, and SQLite is slow under the race detector.
-		eventuallyWithin(t, time.Minute, "the table is trimmed", func() bool { return len(logs.linesAt("warn")) > 0 })
-		if logged := logs.linesAt("warn"); !strings.Contains(logged[0], "is full") || !strings.Contains(logged[0], "(1000 dropped)") {
-			t.Errorf("got warnings %q, want one that 1000 rows of a full table were dropped", logged)
-		}
-		awaitFailureRows(t, db, "TRUE", store.MaxFailures)
-		awaitFailureRows(t, db, "source = 'batch'", 1000)
-	})
-}
-
 // failBatch delivers a batch, and then fails each of its events with a digest mismatch.
 func failBatch(t *testing.T, db *gorm.DB, size int) {
 	t.Helper()

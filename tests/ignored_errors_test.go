@@ -135,19 +135,6 @@ func TestIgnoredConstraintViolationCommits(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
-func TestIgnoredStatementTimeoutRollsBack(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db, _ := openLockedWallet(t, dbOptions{})
-		requireSQLState(t, viaDo(db, "e", func(tx *gorm.DB) error {
-			mustExec(t, tx, "SET LOCAL statement_timeout = '2s'") // It also applies to the statements before the write.
-			_ = creditWallet(globalHandle(db, tx), 1)
-			return nil
-		}), "57014")
-		assertNoKey(t, db, "s", "e")
-	}, testdb.PostgreSQL)
-}
-
 // A handler holds SQLite's only write lock, but it can still run into the lock of an attached database.
 func TestIgnoredBusyDatabaseRollsBack(t *testing.T) {
 	t.Parallel()

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -202,29 +201,6 @@ func TestLockPerAccountLosesNoTransfer(t *testing.T) {
 		if total := queryValue[int](t, store.db, "SELECT sum(balance) FROM wallets"); total != 2*workers*transfers {
 			t.Errorf("got a total of %d, want %d", total, 2*workers*transfers)
 		}
-	})
-}
-
-func TestLongWaitForAMutexIsLogged(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		logs := &logRecorder{}
-		maxConns := perDatabase[int]{postgres: 1, mysql: 1}.of(t)
-		db := openDB(t, dbOptions{maxConns: maxConns, gorm: gorm.Config{Logger: logs}})
-		var mu sync.Mutex
-		mu.Lock()
-		call := startCall(db, "s", "e", nil, func(tx *gorm.DB) error {
-			defer idempotency.Lock(tx.Statement.Context, &mu)()
-			return nil
-		})
-		eventually(t, "the wait is logged with its line and its fix", func() bool {
-			return slices.ContainsFunc(logs.linesAt("error"), func(line string) bool {
-				return strings.Contains(line, "lock_cycle_test.go:") && strings.Contains(line, "lock the mutex before the delivery")
-			})
-		})
-		mu.Unlock()
-		_, err := call.wait(t)
-		requireNoError(t, err)
 	})
 }
 

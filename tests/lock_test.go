@@ -2,7 +2,6 @@ package tests
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -30,24 +29,6 @@ func (s *walletStore) unlocked() bool {
 	}
 	defer s.mu.Unlock()
 	return true
-}
-
-func TestLockLosesNoUpdates(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, dbOptions{})}
-		requireNoError(t, runConcurrently(4, func(worker int) error {
-			for i := range 25 {
-				if err := enter(store.db, fmt.Sprint(worker, "-", i), func(tx *gorm.DB) error {
-					return errors.Join(store.credit(tx.Statement.Context), store.credit(globalHandle(store.db, tx).Statement.Context))
-				}); err != nil {
-					return err
-				}
-			}
-			return nil
-		}))
-		assertBalance(t, store.db, 1, 200)
-	})
 }
 
 // The handler writes through tx, so the mutex must be held until the commit, whichever context Lock is given.

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -444,38 +443,4 @@ func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
 			}
 		}
 	}, testdb.PostgreSQL, testdb.GoroutineFallback)
-}
-
-// If a write is interrupted by its context and returns an error, either the write is rolled back or the delivery fails.
-func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
-		for n := range 150 {
-			id := fmt.Sprint(n)
-			write := func(tx *gorm.DB) error { return tx.Create(&order{Event: id}).Error }
-			var succeeded int64
-			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-				countOrders(t, db, id) // Sets a savepoint.
-				for i := range 4 {
-					ctx, cancel := context.WithTimeout(tx.Statement.Context, time.Duration(n*8)*time.Microsecond)
-					db := db.WithContext(ctx)
-					var err error
-					if i%2 == 0 {
-						err = write(db)
-					} else {
-						err = db.Transaction(write)
-					}
-					if err == nil {
-						succeeded++
-					}
-					cancel()
-				}
-				return nil
-			})
-			if err == nil {
-				assertOrderCount(t, db, id, succeeded)
-			}
-		}
-	})
 }

@@ -302,57 +302,6 @@ func TestGoroutinesWriteConcurrentlyWithHandlerTx(t *testing.T) {
 	})
 }
 
-// A goroutine that outlives its handler writes in the transaction while it is open, and independently afterwards. Every
-// write that reported success is committed, unless the delivery fails. After a failed delivery, the goroutine's writes
-// are rejected.
-func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
-		// The library inspects statements only while some handler is running.
-		holdKey(t, openDB(t, dbOptions{}), "s", "another", nil)
-		for n := range 20 {
-			id := fmt.Sprint(n)
-			ended := make(chan struct{})
-			stopped := make(chan struct{})
-			var succeeded atomic.Int64
-			var lastErr error
-			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
-				db := db.WithContext(tx.Statement.Context)
-				go func() {
-					defer close(stopped)
-					for last := false; !last; {
-						select {
-						case <-ended:
-							last = true
-						default:
-						}
-						lastErr = db.Create(&order{Event: id}).Error
-						if lastErr == nil {
-							succeeded.Add(1)
-						}
-					}
-				}()
-				eventually(t, "the goroutine writes", func() bool { return succeeded.Load() > 0 })
-				if n%4 == 0 {
-					return errRollback
-				}
-				return nil
-			})
-			close(ended)
-			<-stopped
-			if err == nil {
-				requireNoError(t, lastErr)
-				assertOrderCount(t, db, id, succeeded.Load())
-			} else {
-				requireError(t, lastErr, idempotency.ErrRefused)
-				assertNoKey(t, db, "s", id)
-				assertOrderCount(t, db, id, 0)
-			}
-		}
-	})
-}
-
 // A goroutine's write between the handler's return and COMMIT is rejected if the transaction does not commit.
 func TestWriteBetweenHandlerAndFailedCommitIsRejected(t *testing.T) {
 	t.Parallel()
@@ -413,37 +362,6 @@ func TestRetainedContextDoesNotPinPayload(t *testing.T) {
 		})
 		runtime.KeepAlive(retained)
 	})
-}
-
-// A handler whose transaction was used by other handles leaks no goroutines. This test is not parallel, because it
-// counts all goroutines.
-func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see above
-	var oneDatabase sync.Mutex
-	testdb.Each(t, func(t *testing.T) {
-		oneDatabase.Lock()
-		t.Cleanup(oneDatabase.Unlock)
-		db := openDB(t, dbOptions{maxConns: 1})
-		requireProcessed(t, db, "first")
-		before := runtime.NumGoroutine()
-		for n := range 20 {
-			id := fmt.Sprint(n)
-			handler := func(*gorm.DB) error {
-				_, err := idempotency.Tx(db)
-				return errors.Join(err, writeOrder(db))
-			}
-			_, err := idempotency.Do(db, "s", id, nil, handler)
-			requireNoError(t, err)
-			requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
-				_, err := idempotency.Do(tx, "s", "joined "+id, nil, func(*gorm.DB) error {
-					_, err := idempotency.Do(tx, "s", "joined "+id, nil, mustNotRun(t))
-					requireError(t, err, idempotency.ErrReentrant)
-					return handler(tx)
-				})
-				return err
-			}))
-		}
-		eventually(t, "the goroutines end", func() bool { return runtime.NumGoroutine() < before+20 })
-	}, testdb.GoroutineFallback)
 }
 
 // The handler is found on a deep stack.

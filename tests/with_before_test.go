@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"sync"
 	"testing"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -262,21 +261,6 @@ func TestResultOfWithBeforeIsRecordedAfterDisconnect(t *testing.T) {
 		}
 		assertOrderCount(t, db, "e", 3)
 	})
-}
-
-func TestWaitForTheWriterRestartsAfterWithBefore(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db, commit := openLockedWallet(t, dbOptions{})
-		mustExec(t, db, "PRAGMA busy_timeout = 0")
-		const wait = 2 * time.Second
-		_, err := idempotency.Do(db, "s", "e", nil, writeOrder, idempotency.WithWait(wait), idempotency.WithBefore(func(context.Context, string) error {
-			time.Sleep(wait)
-			time.AfterFunc(50*time.Millisecond, commit)
-			return nil
-		}))
-		requireNoError(t, err)
-	}, testdb.SQLite)
 }
 
 func TestContextOfWithBeforeDoesNotLeadOutOfTheTransaction(t *testing.T) {

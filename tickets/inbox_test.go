@@ -10,7 +10,6 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -159,27 +158,6 @@ func TestPagingThroughDeadLetters(t *testing.T) {
 				t.Errorf("%s: got %d events, want %d", query, got, want)
 			}
 		}
-	})
-}
-
-// Pages read a bounded number of dead letters, and report it. An action needs the exact count.
-func TestLargeInbox(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		i := newIncident(t)
-		i.kill("github", "bug", "a-original")
-		i.copyDeadLetter(triage.MaxScanned + 10)
-		h := i.ui(allEnabled)
-		checkPages(t, h, []pageCheck{
-			{target: "/", want: []string{">10,011<", "10,000+ still unprocessed", "at least 10,000 events"}},
-			{target: "/?dead", want: []string{">10,011 dead letters<", "10,000+", "The groups cover only"}},
-			{target: "/?dead&id=origin", want: []string{"The search stopped", "Search older events"}, notWant: []string{"No dead letters"}},
-			{target: "/?id=origin", want: []string{"too large to search completely"}},
-			{target: "/?id=a-original", want: []string{"Dead letter."}},
-		})
-		const target = "/?confirm=discard&dead&id=origin"
-		wantStatus(t, h, target, http.StatusOK, "Count all")
-		submit(t, h, confirm(t, h, link(t, h, target, "<main>", "Count all"), "Discard 1 dead letter?"), "Discarded 1 message<")
 	})
 }
 

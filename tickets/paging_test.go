@@ -1,7 +1,6 @@
 package tickets_test
 
 import (
-	"fmt"
 	"html"
 	"net/http"
 	"regexp"
@@ -49,39 +48,6 @@ func countPagedEvents(t *testing.T, h http.Handler, target string) int {
 		}
 		target = "/" + html.UnescapeString(older[1])
 	}
-}
-
-func TestPagingThroughEqualTimestamps(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		// Both timestamps span page boundaries. The older one is exactly at the end of a search window.
-		var keys []testsql.Key
-		var failures []testsql.Failure
-		for n := 1; n <= 151; n++ {
-			id := fmt.Sprintf("evt é&%d ", n)
-			at := time.Date(2020, time.January, 2, 3, 4-n%2, 5, 0, time.UTC)
-			for _, source := range []string{"a", "B"} {
-				keys = append(keys, testsql.Key{Source: source, EventID: id, ClaimedAt: at})
-				failures = append(failures, testsql.Failure{Source: source, EventID: id, Last: at, Reason: "declined"})
-			}
-		}
-		for prefix, insert := range map[string]string{"/?": testsql.InsertKeys(t, keys...), "/?failed&": testsql.InsertFailures(t, failures...)} {
-			db := testsql.Open(t, testdb.Of(t).DSN(t))
-			execSQL(t, db, insert)
-			for query, want := range map[string]int{
-				"":                                302,
-				"source=a":                        151,
-				"id=evt":                          302,
-				"id=vt&source=B":                  151,
-				"before=2020-01-02T03:04:05Z":     152,
-				"before_source=%00&before_id=%FF": 302,
-			} {
-				if got := countPagedEvents(t, tickets.Handler(db), prefix+query); got != want {
-					t.Errorf("%s: got %d events, want %d", prefix+query, got, want)
-				}
-			}
-		}
-	})
 }
 
 func TestCommittedEventIsNotShownInFlight(t *testing.T) {

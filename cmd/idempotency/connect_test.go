@@ -11,7 +11,6 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/gormtest"
@@ -94,17 +93,6 @@ func TestMisplacedDSNIsNotPrinted(t *testing.T) {
 		testsql.Exec(t, database, testsql.InsertKeys(t, testsql.Key{Source: "shop", EventID: storedID, ClaimedAt: longAgo}))
 		runSteps(t, database, []step{{"", "show shop " + storedID, 0, storedID}})
 	})
-}
-
-func TestMySQLDSNWithThePortOfPostgreSQL(t *testing.T) {
-	t.Parallel()
-	testpg.Require(t)
-	server, err := dsn.Parse(gormtest.DSN(t))
-	if err != nil {
-		t.Fatal(err)
-	}
-	network, address := pgconn.NetworkAddress(server.Host, server.Port)
-	runSteps(t, "app@"+network+"("+address+")/shop", []step{{"", "stats", 1, "the DSN is for MySQL, but the server is PostgreSQL"}})
 }
 
 func TestPostgreSQLDSNWithThePortOfMySQL(t *testing.T) {

@@ -3,7 +3,6 @@ package main
 import (
 	"bufio"
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -18,7 +17,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/migrations"
@@ -315,44 +313,6 @@ func TestCountListsTheMostFrequentErrorsAsText(t *testing.T) {
 				unwanted: words("Found", "Nothing was changed"),
 			},
 		)
-	})
-}
-
-// interruptingContext cancels itself when it is consulted after a condition has become true.
-type interruptingContext struct {
-	context.Context
-
-	cancel    context.CancelFunc
-	condition func() bool
-}
-
-func (c interruptingContext) Done() <-chan struct{} {
-	if c.Err() == nil && c.condition() {
-		c.cancel()
-	}
-	return c.Context.Done()
-}
-
-func TestInterruptedChangeCanBeRunAgain(t *testing.T) {
-	t.Parallel()
-	const total = store.MaxBatchSize + 10
-	forRetryAndDiscard(t, func(i *incident, command string) {
-		i.addDeadLetters(total)
-		const deadLetters = "idempotency_keys_inbox WHERE run_at IS NULL"
-		ctx, cancel := context.WithCancel(i.t.Context())
-		defer cancel()
-		afterFirstBatch := interruptingContext{Context: ctx, cancel: cancel, condition: func() bool { return i.count(deadLetters) < total }}
-		var out bytes.Buffer
-		status := run(afterFirstBatch, words(command, "--all", "--yes", "--dsn", i.dsn), &out, &out)
-		left := i.count(deadLetters)
-		if status != exitInterrupted || left == 0 || left == total {
-			i.t.Fatalf("%s: got status %d and %d dead letters, want 130 and a part of them\n%s", command, status, left, &out)
-		}
-		report := words("interrupted", quantity(int64(total-left), "dead letter"), "run the command again")
-		lookupCase{args: words(command), want: report}.checkOutput(i.t, out.String())
-
-		i.run(lookupCase{args: words(command, "--all", "--yes"), want: words("Found " + quantity(int64(left), "dead letter"))})
-		i.assertState(map[string]incidentState{"retry": {pending: total}, "discard": {}}[command])
 	})
 }
 

@@ -1,5 +1,5 @@
-// Package docs checks the documentation against the code, and the code against the conventions that no linter covers.
-// It contains only tests.
+//go:build exhaustive
+
 package docs
 
 import (
@@ -17,16 +17,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 )
-
-// root is the path of the repository's root directory.
-const root = "../.."
-
-func requireNoError(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // openDB opens a PostgreSQL database and registers the plugin.
 func openDB(t *testing.T, dsn string) *gorm.DB {

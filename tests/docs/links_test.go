@@ -1,8 +1,8 @@
+//go:build lint
+
 package docs
 
 import (
-	"io/fs"
-	"os"
 	"path"
 	"regexp"
 	"slices"
@@ -16,32 +16,6 @@ var (
 	// pageReference matches a page of the manual in a comment or a message, such as docs/cli.md#web-ui.
 	pageReference = regexp.MustCompile(`\b(docs/[a-z/-]+\.md)(?:#([a-z-]+))?`)
 )
-
-// repositoryFiles returns the contents of the files with an extension in all modules, by their relative paths.
-func repositoryFiles(t *testing.T, extension string) map[string]string {
-	t.Helper()
-	repository := os.DirFS(root)
-	texts := make(map[string]string)
-	requireNoError(t, fs.WalkDir(repository, ".", func(name string, entry fs.DirEntry, err error) error {
-		if err != nil {
-			return err
-		}
-		isHidden := name != "." && strings.HasPrefix(entry.Name(), ".")
-		if entry.IsDir() && (isHidden || entry.Name() == "vendor") {
-			return fs.SkipDir
-		}
-		if entry.IsDir() || path.Ext(name) != extension {
-			return nil
-		}
-		text, err := fs.ReadFile(repository, name)
-		texts[name] = string(text)
-		return err
-	}))
-	if len(texts) == 0 {
-		t.Fatalf("found no %s files", extension)
-	}
-	return texts
-}
 
 // Every relative link in a Markdown file leads to an existing file and heading.
 func TestLinksResolve(t *testing.T) {

@@ -1,3 +1,5 @@
+//go:build lint
+
 package docs
 
 import (
@@ -62,12 +64,6 @@ func TestDocsAreComplete(t *testing.T) {
 			}
 		}
 	}
-}
-
-// fileExists reports whether the repository has a file or directory.
-func fileExists(name string) bool {
-	_, err := os.Stat(path.Join(root, name))
-	return err == nil
 }
 
 // nameSet is a set of Go names, qualified or not.

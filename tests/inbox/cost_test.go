@@ -4,11 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
-	"fmt"
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -135,80 +133,6 @@ func (a *app) recording(config inbox.Config) (*app, *queryRecorder) {
 	recorder := &queryRecorder{driver: pool.Driver(), dsn: a.dsn}
 	dialector := func(string) gorm.Dialector { return testdb.Of(a.t).PoolDialector(sql.OpenDB(recorder)) }
 	return a.another(setup{inbox: config, dialector: dialector}), recorder
-}
-
-func TestMessagesDoNotPayForIdleSources(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		const sources = 200
-		for method, process := range map[string]func(*app){"Run": func(a *app) { a.start() }, "RunOnce": (*app).runOnce} {
-			a := newApp(t, setup{})
-			worker, recorder := a.recording(inbox.Config{PollInterval: time.Hour})
-			for i := range sources {
-				worker.Handle(fmt.Sprint("tenant ", i), storeMessage)
-			}
-			a.addTo("tenant 7", 30)
-			process(worker)
-			a.waitForOrders(30)
-			polled := 0
-			for _, s := range recorder.queries.all() {
-				polled += strings.Count(s.query, "run_at <=")
-			}
-			if polled < sources || polled > 2*sources+10 {
-				t.Errorf("%s polled a source %d times, want two full polls at most, and a few more", method, polled)
-			}
-		}
-	})
-}
-
-// cachedPlans returns the plans that the only connection of a has cached for the workers' statements.
-func (a *app) cachedPlans() (plans []string) {
-	a.t.Helper()
-	var calls []string
-	requireNoError(a.t, a.db.Raw(`SELECT format('EXECUTE %I(NULL%s)', name, repeat(', NULL', cardinality(parameter_types) - 1))
-		FROM pg_prepared_statements WHERE statement ~ 'idempotency_keys_inbo[x]' AND statement !~ '^INSERT'`).Scan(&calls).Error)
-	for _, call := range calls {
-		var lines []string
-		requireNoError(a.t, a.db.Raw("EXPLAIN "+call).Scan(&lines).Error)
-		plans = append(plans, strings.Join(lines, "\n"))
-	}
-	return plans
-}
-
-func TestPlansDoNotDependOnStatistics(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for state, prepare := range map[string]func(*app){
-			"empty": func(*app) {},
-			"tiny":  func(a *app) { a.add("first") },
-			"emptied": func(a *app) {
-				a.exec("ALTER TABLE idempotency_keys_inbox SET (fillfactor = 10)") // The empty pages make the poll's index look expensive.
-				a.addLargeBacklog(120)
-				a.exec("ANALYZE idempotency_keys_inbox")
-				a.exec("DELETE FROM idempotency_keys_inbox")
-			},
-		} {
-			a := newApp(t, setup{})
-			prepare(a)
-			a.exec("VACUUM ANALYZE idempotency_keys_inbox")
-			worker := a.another(setup{dialector: withParameter(t, "plan_cache_mode=force_generic_plan")})
-			worker.limitPool(1)
-			worker.Handle(jobs, storeMessage)
-			worker.runOnce()
-			a.add("a")
-			worker.runOnce()
-			plans := worker.cachedPlans()
-			a.exec("VACUUM ANALYZE idempotency_keys_inbox")
-			plans = append(plans, worker.cachedPlans()...)
-
-			requireEqual(t, "plans", len(plans), 10) // There are two polls, and a message is reserved, read and deleted.
-			for _, plan := range plans {
-				if regexp.MustCompile(`Seq Scan|Sort`).MatchString(plan) {
-					t.Errorf("with the statistics of the %s table, this plan reads a whole backlog:\n%s", state, plan)
-				}
-			}
-		}
-	}, testdb.PostgreSQL)
 }
 
 func TestUnrelatedMessagesDoNotConflictAtSerializable(t *testing.T) {

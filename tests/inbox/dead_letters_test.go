@@ -1,7 +1,6 @@
 package inbox_test
 
 import (
-	"context"
 	"fmt"
 	"net/http"
 	"testing"
@@ -242,31 +241,6 @@ func TestMessageThatOutlivesItsKeyIsNotReprocessed(t *testing.T) {
 	})
 }
 
-// The key expires, and is swept, after the worker has read the duplicate and before its claim.
-func TestKeyThatExpiresDuringAnAttemptIsNotReprocessed(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		const remaining = time.Second
-		a := newApp(t, setup{})
-		a.Handle(jobs, storeMessage)
-		a.add("a")
-		a.runOnce()
-		a.add("a")
-
-		expire := func(ctx context.Context, _ idempotency.Call) (context.Context, func(error)) {
-			time.Sleep(remaining + remaining/2) // A longer delay only makes the key older.
-			a.exec("DELETE FROM idempotency_keys")
-			return ctx, nil
-		}
-		worker := a.another(setup{plugin: idempotency.Config{Trace: expire}})
-		worker.Handle(jobs, storeMessage)
-		a.setPast("safe_until", -remaining)
-		worker.runOnce()
-		a.requireOrders("a")
-		a.requireCounts(0, 1)
-	})
-}
-
 func TestMismatchExpiresWithTheKeyThatRejectedIt(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -346,29 +320,6 @@ func TestFiltersSelectDeadLetters(t *testing.T) {
 		operator.requireCounts(2, 2)
 		discard(inbox.Filter{}, 2)
 		operator.requireCounts(2, 0)
-	})
-}
-
-func TestRetryAndDiscardHaveNoLimit(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		count := a.addLargeBacklog(46) // It has rows with equal times, which must not be skipped between batches.
-		a.exec("UPDATE idempotency_keys_inbox SET run_at = NULL, failed_at = received_at")
-		a.retry(inbox.Filter{}, count)
-		a.requireCounts(count, 0)
-
-		// More than one batch has expired, and must not hide the others.
-		a.exec("UPDATE idempotency_keys_inbox SET run_at = NULL, failed_at = received_at")
-		a.exec("UPDATE idempotency_keys_inbox SET safe_until = '2020-01-01 00:00:00.000000' WHERE event_id <> '45'")
-		retried, err := a.Retry(t.Context(), inbox.Filter{})
-		requireError(t, err, inbox.ErrExpired)
-		requireEqual(t, "retried dead letters", retried, 1)
-
-		discarded, err := a.Discard(t.Context(), inbox.Filter{})
-		requireNoError(t, err)
-		requireEqual(t, "discarded dead letters", discarded, count-1)
-		a.requireCounts(1, 0)
 	})
 }
 

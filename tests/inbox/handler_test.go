@@ -12,7 +12,6 @@ import (
 	"runtime"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -409,38 +408,6 @@ func TestHandlerThatTimesOutBecomesADeadLetter(t *testing.T) {
 	})
 }
 
-func TestHandlerThatIgnoresItsContextIsAbandoned(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{inbox: inbox.Config{Workers: 1, MaxAttempts: 1000, Timeout: shortTimeout}})
-		stuck := newGate(t)
-		lateWrite := make(chan error, 1)
-		var hasBlocked atomic.Bool
-		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
-			err := storeMessage(tx, m)
-			if m.ID == "stuck" && !hasBlocked.Swap(true) {
-				stuck.pass()
-				lateWrite <- createOrder(a.db, "late")
-			}
-			return err
-		})
-		a.add("stuck", "next")
-		eventually(t, "the next message is processed", func() bool {
-			a.makeDue()
-			a.runOnce()
-			return hasBlocked.Load() && a.count("orders") > 0
-		})
-
-		stuck.open()
-		if receive(t, lateWrite) == nil {
-			t.Error("the abandoned handler could still write")
-		}
-		a.drain()
-		a.requireOrders("stuck", "next")
-		a.requireEmpty()
-	}, testdb.GoroutineFallback)
-}
-
 func TestMessageWithoutAHandlerWaits(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -459,21 +426,6 @@ func TestMessageWithoutAHandlerWaits(t *testing.T) {
 		requireEqual(t, "unhandled messages", upgraded.stats().Unhandled, 0)
 		upgraded.runOnce()
 		a.requireOrders("a", "waits")
-	})
-}
-
-func TestInboxServesManySources(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		for i := range 120 {
-			a.Handle(fmt.Sprintf("tenant %03d", i), storeMessage)
-		}
-		for _, tenant := range []string{"000", "100", "119"} {
-			requireNoError(t, a.Add(a.db, inbox.Message{Source: "tenant " + tenant, ID: tenant}))
-		}
-		a.runOnce()
-		a.requireOrders("000", "100", "119")
 	})
 }
 

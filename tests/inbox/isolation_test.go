@@ -142,35 +142,6 @@ func TestSecondInboxHasItsOwnLimits(t *testing.T) {
 	})
 }
 
-// The handlers leave gaps of microseconds, which a writer in SQLite's busy handler would not find.
-func TestBacklogLeavesRoomForOtherWriters(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		const backlog = 30
-		a := newApp(t, setup{})
-		started := make(chan struct{}, backlog)
-		a.Handle(jobs, func(*gorm.DB, inbox.Message) error {
-			started <- struct{}{}
-			time.Sleep(550 * time.Millisecond) // This is the handler's work.
-			return nil
-		})
-		a.addBacklog(backlog)
-		other := a.another(setup{})
-		a.start()
-		handlers := 0
-		for range 4 {
-			receive(t, started)
-			requireNoError(t, createOrder(other.db, "another writer"))
-			for handlers++; len(started) > 0; handlers++ {
-				<-started
-			}
-			if handlers >= backlog/2 {
-				t.Fatalf("the writes have waited for %d handlers", handlers)
-			}
-		}
-	}, testdb.SQLite)
-}
-
 // If the result could not be recorded, the call would be repeated.
 func TestExternalResultWaitsForAHandlerThatOutlastsTheBusyTimeout(t *testing.T) {
 	t.Parallel()

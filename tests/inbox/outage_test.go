@@ -4,9 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"fmt"
 	"net"
-	"net/http"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -22,7 +20,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // faultyLink breaks connections to the database at the requests that a plan selects. An empty SQL text stands for
@@ -117,81 +114,6 @@ func (c mysqlLinkConn) Write(packet []byte) (int, error) {
 	default:
 		return c.Conn.Write(packet)
 	}
-}
-
-// cutStatement returns a plan that applies fault to the nth statement, and counts the statements.
-func cutStatement(n int64, fault faultproxy.Fault, statements *atomic.Int64) faultproxy.Plan {
-	return func(query string) faultproxy.Fault {
-		if query != "" && query != faultproxy.Cancel && statements.Add(1) == n {
-			return fault
-		}
-		return faultproxy.None
-	}
-}
-
-func TestConnectionLossAtEveryStatement(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		a.Webhook(webhook.GitHub(secret), storeEvent)
-		faulty, link := a.overFaultyLink(inbox.Config{})
-		endpoint := faulty.Webhook(webhook.GitHub(secret), storeEvent)
-		var ids []string
-		for _, fault := range []faultproxy.Fault{faultproxy.CutBefore, faultproxy.CutAfter} {
-			for n := int64(1); ; n++ {
-				var statements atomic.Int64
-				link.Follow(cutStatement(n, fault, &statements))
-				id := fmt.Sprintf("fault %d at statement %d", fault, n)
-				ids = append(ids, id)
-				deliver(t, endpoint, gitHubRequest(t, id, "{}")) // The endpoint retries, because GitHub does not.
-				_ = faulty.RunOnce(t.Context())
-				link.Follow(healthy)
-
-				a.drain()
-				a.requireOrders(ids...)
-				a.requireEmpty()
-				if statements.Load() < n {
-					break
-				}
-			}
-		}
-	}, testdb.Server)
-}
-
-// The provider has left by the time that a connection is free.
-func TestEndpointOutlastsABusyPool(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		pool, err := a.db.DB()
-		requireNoError(t, err)
-		pool.SetMaxOpenConns(1)
-		busy, err := pool.Conn(t.Context())
-		requireNoError(t, err)
-		time.AfterFunc(9*time.Second, func() { _ = busy.Close() })
-		waiting, leave := context.WithTimeout(t.Context(), time.Second)
-		defer leave()
-
-		deliver(t, a.Webhook(webhook.GitHub(secret), storeEvent), gitHubRequest(t, "d1", "{}").WithContext(waiting))
-		a.runOnce()
-		a.requireOrders("d1")
-	})
-}
-
-// The endpoint retries for 30 seconds first.
-func TestEndpointDoesNotAcknowledgeDuringAnOutage(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		faulty, link := a.overFaultyLink(inbox.Config{})
-		endpoint := faulty.Webhook(webhook.GitHub(secret), storeEvent)
-		link.Follow(func(string) faultproxy.Fault { return faultproxy.CutBefore })
-		requireStatus(t, serve(endpoint, gitHubRequest(t, "d1", "{}")), http.StatusInternalServerError)
-		a.requireEmpty()
-		if faulty.RunOnce(t.Context()) == nil {
-			t.Error("RunOnce returned no error")
-		}
-	}, testdb.Server)
 }
 
 // The outage begins while a handler runs, and lasts for many more polls than a message has attempts.

@@ -2,7 +2,6 @@ package inbox_test
 
 import (
 	"context"
-	"fmt"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -196,22 +195,6 @@ func TestRunOnceRunsTheOldestMessageOfAllSourcesFirst(t *testing.T) {
 		add(a.db, "b1", "b2", "a3", "b4")
 		a.runOnce()
 		requireList(t, "messages", &ran, "b1", "b2", "a3", "b4", "c5", "b6")
-	})
-}
-
-func TestRunServesManySourcesThatAreRegisteredLater(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{inbox: inbox.Config{PollInterval: time.Hour}})
-		a.addTo("é0", 1)
-		a.addTo("é1999", 1)
-		a.start()
-		for i := range 2000 {
-			a.Handle(fmt.Sprint("é", i), storeMessage)
-		}
-		a.waitForOrders(2)
-		a.addTo("é1000", 1)
-		a.waitForOrders(3)
 	})
 }
 

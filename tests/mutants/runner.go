@@ -139,7 +139,7 @@ func (r runner) kill(ctx context.Context, m mutant) (string, error) {
 // goTest runs tests and returns their output. It runs in the package's directory, which may belong to another module.
 func (r runner) goTest(ctx context.Context, s suite, tests []string, files overlay) (string, error) {
 	packageDir := filepath.Join(r.root, s.pkg)
-	args := []string{"test", "-count=1", "-vet=off", "-ldflags=-s -w", "-failfast", "-timeout=5m"}
+	args := []string{"test", "-tags=exhaustive", "-count=1", "-vet=off", "-ldflags=-s -w", "-failfast", "-timeout=5m"}
 	if !r.allTests {
 		args = append(args, "-run=^("+strings.Join(tests, "|")+")$")
 		if err := files.omitOtherTests(packageDir, tests); err != nil {

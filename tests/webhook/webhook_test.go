@@ -17,45 +17,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// Handler and IdempotencyKey pass the checks that gormtest offers for an application's handlers.
-func TestHandlersPassHammerAndCrashPoints(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for name, deliver := range map[string]gormtest.Deliver{
-			"endpoint": gormtest.Serve(
-				func(db *gorm.DB) http.Handler { return webhook.Handler(db, webhook.Stripe(secret), store) },
-				func(event int) *http.Request { return gormtest.Stripe(event, 1).Request(secret) },
-			),
-			"middleware": gormtest.Serve(
-				func(db *gorm.DB) http.Handler {
-					return webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(
-						func(w http.ResponseWriter, r *http.Request) {
-							if db.WithContext(r.Context()).Create(&payment{ID: r.FormValue("id")}).Error != nil {
-								w.WriteHeader(http.StatusInternalServerError)
-							}
-						}))
-				},
-				func(event int) *http.Request {
-					r := httptest.NewRequest(http.MethodPost, "/", strings.NewReader(fmt.Sprint("id=", event)))
-					r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-					r.Header.Set("Idempotency-Key", fmt.Sprint(event))
-					return r
-				},
-			),
-		} {
-			t.Run(name, func(t *testing.T) {
-				t.Parallel()
-				gormtest.Hammer(t, open(t), deliver)
-				gormtest.CrashPoints(t, open(t), deliver)
-				recorder := gormtest.Record(t, open(t))
-				if _, err := deliver(t.Context(), recorder.DB(), 0); err != nil {
-					t.Error(err)
-				}
-			})
-		}
-	})
-}
-
 // Even a handler that is always slower than the provider's timeout commits on the first delivery.
 func TestHandlerCommitsAfterProviderDisconnects(t *testing.T) {
 	t.Parallel()

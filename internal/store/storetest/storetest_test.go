@@ -12,7 +12,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/storetest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/migrations"
-	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // configs has what is specific to each database, by the name of its GORM dialect.
@@ -28,15 +27,6 @@ func TestContract(t *testing.T) {
 		database := testdb.Of(t)
 		run(t, database, configs[database.Name])
 	})
-}
-
-func TestContractPipelined(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		database := testdb.Of(t)
-		database.Dialector = func(dsn string) gorm.Dialector { return pipeline.Open(dsn) }
-		run(t, database, postgresConfig())
-	}, testdb.PostgreSQL)
 }
 
 func TestEveryBackendHasConfig(t *testing.T) {

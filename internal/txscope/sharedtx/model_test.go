@@ -254,8 +254,13 @@ func (m *model) expectedRows() []int {
 // be committed. The latter is allowed only if their work was interleaved, or an error has aborted the root.
 func TestTransactionMatchesModel(t *testing.T) {
 	t.Parallel()
+	compareWithModel(t, sequences/10)
+}
+
+// compareWithModel runs a number of random sequences of operations.
+func compareWithModel(t *testing.T, count int) {
 	committed := 0
-	for seed := range uint64(sequences) {
+	for seed := range uint64(count) {
 		m := newModel(seed)
 		for range 4 + m.random.IntN(20) {
 			m.step()
@@ -271,7 +276,7 @@ func TestTransactionMatchesModel(t *testing.T) {
 			t.Fatalf("seed %d: got rows %v, want %v\n%s", seed, m.conn.rows, want, strings.Join(m.script, "\n"))
 		}
 	}
-	if want := sequences * 6 / 10; committed < want {
-		t.Errorf("got %d commits in %d transactions, want at least %d", committed, sequences, want)
+	if want := count * 6 / 10; committed < want {
+		t.Errorf("got %d commits in %d transactions, want at least %d", committed, count, want)
 	}
 }

@@ -1,0 +1,176 @@
+//go:build exhaustive
+
+package gormtest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/pipeline"
+)
+
+func TestToolsPassCorrectHandlers(t *testing.T) {
+	t.Parallel()
+	for name, deliver := range correctHandlers {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			Hammer(t, openShop(t), deliver, WithTimeout(generousTimeout))
+			CrashPoints(t, openShop(t), deliver, WithTimeout(generousTimeout))
+			recorded := Record(t, openShop(t))
+			for range 2 {
+				if _, err := deliver(t.Context(), recorded.DB(), 0); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+}
+
+func TestToolsFindWrongHandlers(t *testing.T) {
+	t.Parallel()
+	for _, handler := range wrongHandlers {
+		for tool, want := range map[string]string{"Hammer": handler.wantHammer, "CrashPoints": handler.wantCrashPoints} {
+			t.Run(handler.name+"/"+tool, func(t *testing.T) {
+				t.Parallel()
+				db := openShop(t)
+				timeout := generousTimeout
+				if handler.name == "a handler that hangs" {
+					timeout = 3 * time.Second // This is long enough to reach the statement that hangs.
+				}
+				requireFailure(t, want, func(test *fakeTest) { tools[tool](test, db, handler.deliver(t), WithTimeout(timeout)) })
+				requireCleanedUp(t, db)
+			})
+		}
+	}
+}
+
+// The tools keep the handle's configuration, but send each statement separately.
+func TestToolsWorkOnAnyHandle(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	for name, open := range map[string]func(t testing.TB) *gorm.DB{
+		"prepared statements": func(t testing.TB) *gorm.DB {
+			return openShopWith(t, postgres.Config{DSN: DSN(t)}, gorm.Config{PrepareStmt: true}, idempotency.Config{Table: "my_keys"})
+		},
+		"simple protocol": func(t testing.TB) *gorm.DB {
+			server := postgres.Config{DSN: DSN(t), PreferSimpleProtocol: true}
+			return openShopWith(t, server, gorm.Config{SkipDefaultTransaction: true}, idempotency.Config{})
+		},
+		"pipelined": func(t testing.TB) *gorm.DB {
+			config, err := pgx.ParseConfig(DSN(t))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return openShopWith(t, postgres.Config{Conn: pipeline.OpenDB(stdlib.GetConnector(*config))}, gorm.Config{}, idempotency.Config{})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			for _, tool := range tools {
+				tool(t, open(t), deliver, WithEvents(5))
+				requireFailure(t, "stocks: UPDATE", func(test *fakeTest) {
+					tool(test, open(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+						return nil, errors.Join(sell(db), db.Transaction(func(tx *gorm.DB) error {
+							_, err := deliver(ctx, tx, event)
+							return err
+						}))
+					})
+				})
+			}
+			RequireSingleConn(t, open(t), func(db *gorm.DB) error {
+				_, err := deliver(t.Context(), db, 0)
+				return err
+			})
+		})
+	}
+	mocked, _ := NewMock(t)
+	requireFailure(t, "requires the pgx driver", func(test *fakeTest) { Record(test, mocked) })
+}
+
+// The handler's goroutine has lost the tool's label, because its call has another context.
+func TestTimeoutNamesThePositionOfAHandlerWithItsOwnContext(t *testing.T) {
+	t.Parallel()
+	db := openShop(t)
+	release := make(chan struct{})
+	defer close(release)
+	hangs := func(_ context.Context, db *gorm.DB, event int) (any, error) {
+		return idempotency.Do(db.WithContext(context.Background()), "shop", eventID(event), nil, func(*gorm.DB) error {
+			<-release
+			return errTry
+		})
+	}
+	requireFailure(t, "timed out after 3s at .*handlers_test.go", func(test *fakeTest) { Hammer(test, db, hangs, WithTimeout(3*time.Second)) })
+}
+
+// Only exempt tables and headers may change with each delivery.
+func TestExemptNames(t *testing.T) {
+	t.Parallel()
+	var requests atomic.Int64
+	noisy := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		_, err := deliver(ctx, db, event)
+		header := map[string][]string{"X-Request-Id": {fmt.Sprint(requests.Add(1))}}
+		return &idempotency.Result{Header: header}, errors.Join(err, writeAudit(db, "delivered"))
+	}
+	for _, tool := range tools {
+		tool(t, openShop(t), noisy, WithExempt("public.audits", "x-request-id"))
+		requireFailure(t, "audits: INSERT", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("stocks", "X-Request-Id")) })
+		requireFailure(t, "different response.*X-Request-Id", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("audits")) })
+	}
+}
+
+// Processes that start concurrently agree on one template, and drop only the role's own stale, unused test databases.
+func TestConcurrentServerSetup(t *testing.T) {
+	t.Parallel()
+	local := testpg.Start(t, nil)
+	db := connect(t, local.DSN("postgres"))
+	if _, err := db.Exec("CREATE ROLE other_role"); err != nil {
+		t.Fatal(err)
+	}
+	old := fmt.Sprintf("gormtest_%d_", time.Now().Add(-25*time.Hour).Unix())
+	random := strings.Repeat("a", 25)
+	kept := []string{newDatabaseName(), old + "mine", "my_" + old + random + "a", old + random + "b", old + random + "c"}
+	for _, name := range append(kept, old+random+"d") {
+		if _, err := db.Exec("CREATE DATABASE " + name); err != nil {
+			t.Fatal(err)
+		}
+	}
+	queryText(t, connect(t, local.DSN(kept[3])), "SELECT 1") // The pool keeps the connection open.
+	if _, err := db.Exec("ALTER DATABASE " + kept[4] + " OWNER TO other_role"); err != nil {
+		t.Fatal(err)
+	}
+	var group sync.WaitGroup
+	for range 4 {
+		group.Go(func() {
+			s, err := newTestServer(local.DSN("postgres"))
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			if n := queryText(t, connect(t, local.DSN("postgres")), "SELECT count(*) FROM pg_database WHERE datname = $1", s.template); n != "1" {
+				t.Errorf("there is no template %s", s.template)
+			}
+		})
+	}
+	group.Wait()
+	if got := queryText(t, db, "SELECT count(*) FROM pg_database WHERE datname LIKE '%gormtest%'"); got != fmt.Sprint(len(kept)+1) {
+		t.Errorf("got %s databases, want one template and %d", got, len(kept))
+	}
+	for _, name := range kept {
+		if queryText(t, db, "SELECT count(*) FROM pg_database WHERE datname = $1", name) != "1" {
+			t.Errorf("%s was dropped", name)
+		}
+	}
+}

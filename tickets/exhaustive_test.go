@@ -1,0 +1,69 @@
+//go:build exhaustive
+
+package tickets_test
+
+import (
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+	"github.com/gorm-idempotency/idempotency/tickets"
+)
+
+// Pages read a bounded number of dead letters, and report it. An action needs the exact count.
+func TestLargeInbox(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("github", "bug", "a-original")
+		i.copyDeadLetter(triage.MaxScanned + 10)
+		h := i.ui(allEnabled)
+		checkPages(t, h, []pageCheck{
+			{target: "/", want: []string{">10,011<", "10,000+ still unprocessed", "at least 10,000 events"}},
+			{target: "/?dead", want: []string{">10,011 dead letters<", "10,000+", "The groups cover only"}},
+			{target: "/?dead&id=origin", want: []string{"The search stopped", "Search older events"}, notWant: []string{"No dead letters"}},
+			{target: "/?id=origin", want: []string{"too large to search completely"}},
+			{target: "/?id=a-original", want: []string{"Dead letter."}},
+		})
+		const target = "/?confirm=discard&dead&id=origin"
+		wantStatus(t, h, target, http.StatusOK, "Count all")
+		submit(t, h, confirm(t, h, link(t, h, target, "<main>", "Count all"), "Discard 1 dead letter?"), "Discarded 1 message<")
+	})
+}
+
+func TestPagingThroughEqualTimestamps(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		// Both timestamps span page boundaries. The older one is exactly at the end of a search window.
+		var keys []testsql.Key
+		var failures []testsql.Failure
+		for n := 1; n <= 151; n++ {
+			id := fmt.Sprintf("evt é&%d ", n)
+			at := time.Date(2020, time.January, 2, 3, 4-n%2, 5, 0, time.UTC)
+			for _, source := range []string{"a", "B"} {
+				keys = append(keys, testsql.Key{Source: source, EventID: id, ClaimedAt: at})
+				failures = append(failures, testsql.Failure{Source: source, EventID: id, Last: at, Reason: "declined"})
+			}
+		}
+		for prefix, insert := range map[string]string{"/?": testsql.InsertKeys(t, keys...), "/?failed&": testsql.InsertFailures(t, failures...)} {
+			db := testsql.Open(t, testdb.Of(t).DSN(t))
+			execSQL(t, db, insert)
+			for query, want := range map[string]int{
+				"":                                302,
+				"source=a":                        151,
+				"id=evt":                          302,
+				"id=vt&source=B":                  151,
+				"before=2020-01-02T03:04:05Z":     152,
+				"before_source=%00&before_id=%FF": 302,
+			} {
+				if got := countPagedEvents(t, tickets.Handler(db), prefix+query); got != want {
+					t.Errorf("%s: got %d events, want %d", prefix+query, got, want)
+				}
+			}
+		}
+	})
+}
