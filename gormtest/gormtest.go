@@ -69,20 +69,20 @@ import (
 // test and its subtests have ended, even if connections to it are still open.
 func DSN(t testing.TB) string {
 	t.Helper()
-	server, err := sharedServer()
+	template, err := sharedTemplate()
 	if err != nil {
 		t.Fatalf("gormtest: %v", err)
 	}
-	name := newDatabaseName()
-	if err := server.exec("CREATE DATABASE " + name + " TEMPLATE " + server.template + server.copyStrategy); err != nil {
+	name, err := template.Copy()
+	if err != nil {
 		t.Fatalf("gormtest: create a database: %v", err)
 	}
 	t.Cleanup(func() {
-		if err := server.dropDatabase(name); err != nil {
+		if err := template.Drop(name); err != nil {
 			t.Logf("gormtest: could not drop database %s; a later test run will drop it: %v", name, err)
 		}
 	})
-	return server.dsnFor(name)
+	return template.DSN(name)
 }
 
 // Open creates a database like [DSN] and returns a handle on it, with the plugin registered in its default

@@ -7,10 +7,10 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgtemplate"
 )
 
 func connect(t *testing.T, dsn string) *sql.DB {
@@ -84,9 +84,9 @@ func TestLogEndsWithTheTest(t *testing.T) {
 
 // A test without a server is not skipped.
 func TestNoServerFailsTheTest(t *testing.T) { //nolint:paralleltest // It replaces the server that all tests share.
-	original := sharedServer
-	defer func() { sharedServer = original }()
-	sharedServer = func() (*testServer, error) { return nil, errTry }
+	original := sharedTemplate
+	defer func() { sharedTemplate = original }()
+	sharedTemplate = func() (*pgtemplate.Template, error) { return nil, errTry }
 	requireFailure(t, "try again", func(test *fakeTest) { DSN(test) })
 }
 
@@ -97,26 +97,10 @@ func TestBadServerErrorsHideThePassword(t *testing.T) {
 		"postgres://someone:hush-hush@127.0.0.1:1/postgres":    "refused",
 		"postgres://someone:hush-hush/12@127.0.0.1:1/postgres": "percent-encoded",
 	} {
-		_, err := newTestServer(dsn)
+		_, err := openTemplate(dsn)
 		text := fmt.Sprint(err)
 		if !strings.Contains(text, want) || !strings.Contains(text, dsnVariable) || strings.Contains(text, "hush") {
 			t.Errorf("got error %q, want %q and the variable, without the password", text, want)
-		}
-	}
-}
-
-func TestDSNOfAnotherDatabase(t *testing.T) {
-	t.Parallel()
-	for dsn, want := range map[string]string{
-		"postgres://u:p%40ss@h:5433/main?application_name=a%20b": "postgres://u:p%40ss@h:5433/other?application_name=a%20b",
-		"postgresql://u@h": "postgresql://u@h/other",
-		"postgres://u@h/?dbname=main&sslmode=disable": "postgres://u@h/other?sslmode=disable",
-		"postgres://u@h1:1,h2:2/main":                 "postgres://u@h1:1,h2:2/other",
-		"host=h user=u dbname=main password='p w'":    "host=h user=u dbname=main password='p w' dbname=other",
-	} {
-		got := (&testServer{dsn: dsn}).dsnFor("other")
-		if config, err := pgx.ParseConfig(got); got != want || err != nil || config.Database != "other" {
-			t.Errorf("%s: got %s, want %s; parse error: %v", dsn, got, want, err)
 		}
 	}
 }

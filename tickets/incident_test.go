@@ -21,7 +21,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
-	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -43,10 +42,8 @@ type incident struct {
 
 func newIncident(t *testing.T) *incident {
 	t.Helper()
-	i := &incident{t: t, db: testsql.Open(t, testdb.Of(t).DSN(t)), errors: make(map[string]error)}
-	pool, err := i.db.DB()
-	i.check(err)
-	i.check(migrations.Up(t.Context(), pool, migrations.WithInbox()))
+	i := &incident{t: t, db: testsql.Open(t, testdb.Of(t).InboxDSN(t)), errors: make(map[string]error)}
+	var err error
 	i.inbox, err = inbox.New(i.db.Session(&gorm.Session{Logger: logger.Discard}), inbox.Config{
 		Workers: 1,
 		Backoff: func(int) time.Duration { return time.Hour },

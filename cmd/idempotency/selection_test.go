@@ -19,7 +19,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
-	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // incident is an application with an inbox, whose handler has a bug until fix is called. A message's body is the text of
@@ -34,17 +33,15 @@ type incident struct {
 
 func newIncident(t *testing.T) *incident {
 	t.Helper()
-	return newIncidentOn(t, testdb.Of(t).DSN(t))
+	return newIncidentOn(t, testdb.Of(t).InboxDSN(t))
 }
 
 func newIncidentOn(t *testing.T, dsn string) *incident {
 	t.Helper()
 	i := &incident{t: t, dsn: dsn, db: testsql.Open(t, dsn)}
 	i.db.Logger = logger.Discard
-	pool, err := i.db.DB()
-	i.check(err)
-	i.check(migrations.Up(t.Context(), pool, migrations.WithInbox()))
 	i.exec("CREATE TABLE effects (event_id varchar(100))")
+	var err error
 	i.inbox, err = inbox.New(i.db, inbox.Config{Backoff: i.backoff})
 	i.check(err)
 	for _, source := range words("github", "shop", "stripe") {
@@ -335,7 +332,7 @@ func TestRoleThatCannotReadTheInboxIsTold(t *testing.T) {
 
 func TestRetryAndDiscardOnCitus(t *testing.T) {
 	t.Parallel()
-	i := newIncidentOn(t, testdb.Citus(t).DSN(t))
+	i := newIncidentOn(t, testdb.Citus(t).InboxDSN(t))
 	i.exec("SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', colocate_with => 'idempotency_keys')")
 	i.deliver("github", "bug", "guid 1", "fixable")
 	i.deliver("shop", "spam", "junk")

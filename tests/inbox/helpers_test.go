@@ -73,14 +73,17 @@ type app struct {
 // newApp returns an app on a new database of the kind that the enclosing testdb.Each selects.
 func newApp(t *testing.T, s setup) *app {
 	t.Helper()
-	a := newAppWithoutTable(t, s)
-	a.migrate()
-	return a
+	return newAppOn(t, testdb.Of(t).InboxDSN(t), s)
 }
 
 func newAppWithoutTable(t *testing.T, s setup) *app {
 	t.Helper()
-	a := connect(t, testdb.Of(t).DSN(t), s)
+	return newAppOn(t, testdb.Of(t).DSN(t), s)
+}
+
+func newAppOn(t *testing.T, dsn string, s setup) *app {
+	t.Helper()
+	a := connect(t, dsn, s)
 	a.exec("CREATE TABLE orders (id " + testdb.Of(t).SerialKey + ", event text NOT NULL)")
 	return a
 }

@@ -19,7 +19,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/parallel"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
-	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 func TestMain(m *testing.M) { parallel.Main(m) }
@@ -62,16 +61,17 @@ func eachDatabase(t *testing.T, test func(t *testing.T, a *app)) {
 // newApp returns an app on a new database, with the inbox table.
 func newApp(t testing.TB, database testdb.Database) *app {
 	t.Helper()
-	a := newAppWithoutInbox(t, database)
-	pool, err := a.db.DB()
-	requireNoError(t, err)
-	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox()))
-	return a
+	return openApp(t, database.Dialector(database.InboxDSN(t)))
 }
 
 func newAppWithoutInbox(t testing.TB, database testdb.Database) *app {
 	t.Helper()
-	db, err := gorm.Open(database.Dialector(database.DSN(t)), &gorm.Config{Logger: logger.Discard})
+	return openApp(t, database.Dialector(database.DSN(t)))
+}
+
+func openApp(t testing.TB, dialector gorm.Dialector) *app {
+	t.Helper()
+	db, err := gorm.Open(dialector, &gorm.Config{Logger: logger.Discard})
 	requireNoError(t, err)
 	pool, err := db.DB()
 	requireNoError(t, err)

@@ -22,7 +22,7 @@ import (
 func newDatabase(t *testing.T, options string) (*sql.DB, *pgx.ConnConfig) {
 	t.Helper()
 	testpg.Require(t)
-	config, err := pgx.ParseConfig(os.Getenv("IDEMPOTENCY_TEST_DSN"))
+	config, err := pgx.ParseConfig(testpg.ServerDSN())
 	requireNoError(t, err)
 	admin := stdlib.OpenDB(*config)
 	name := fmt.Sprintf("pgsql_%d_%d", os.Getpid(), time.Now().UnixNano())

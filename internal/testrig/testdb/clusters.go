@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/go-sql-driver/mysql"
+
+	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // These environment variables name clusters that are already running.
@@ -30,6 +32,7 @@ func Citus(t testing.TB) Database {
 		execute(t, "pgx", dsn, "SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
 		return dsn
 	}
+	database.InboxDSN = withInbox("pgx", database.DSN)
 	return database
 }
 
@@ -69,7 +72,15 @@ func MySQLCluster(t testing.TB) Database {
 		t.Cleanup(func() { execute(t, "mysql", node, "DROP DATABASE "+own.DBName) })
 		return migrated(t, "mysql", own.FormatDSN())
 	}
+	database.InboxDSN = withInbox("mysql", database.DSN)
 	return database
+}
+
+func withInbox(driver string, create creator) creator {
+	return func(t testing.TB) string {
+		t.Helper()
+		return migrated(t, driver, create(t), migrations.WithInbox())
+	}
 }
 
 func clusterDSN(t testing.TB, variable string) string {

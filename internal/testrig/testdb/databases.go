@@ -4,6 +4,7 @@ import (
 	"database/sql"
 	"os"
 	"path/filepath"
+	"sync"
 	"testing"
 
 	"gorm.io/driver/mysql"
@@ -12,9 +13,9 @@ import (
 	"gorm.io/gorm"
 	_ "modernc.org/sqlite" // Registers the driver "sqlite", which needs no cgo.
 
-	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/pgtemplate"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
@@ -25,6 +26,8 @@ type Database struct {
 	Name string
 	// DSN creates a migrated database that only the calling test uses.
 	DSN func(t testing.TB) string
+	// InboxDSN is DSN with the inbox table.
+	InboxDSN func(t testing.TB) string
 	// Dialector returns the GORM driver for a DSN.
 	Dialector func(dsn string) gorm.Dialector
 	// PoolDialector returns the GORM driver for an open pool.
@@ -40,7 +43,8 @@ type Database struct {
 var databases = map[string]Database{
 	"postgres": {
 		Name:          "postgres",
-		DSN:           postgresDSN,
+		DSN:           postgresCreator(),
+		InboxDSN:      postgresCreator(migrations.WithInbox()),
 		Dialector:     postgresDialector,
 		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return postgres.New(postgres.Config{Conn: pool}) },
 		SerialKey:     "bigserial PRIMARY KEY",
@@ -52,7 +56,8 @@ var databases = map[string]Database{
 	},
 	"mysql": {
 		Name:          "mysql",
-		DSN:           mysqlDSN,
+		DSN:           mysqlCreator(),
+		InboxDSN:      mysqlCreator(migrations.WithInbox()),
 		Dialector:     mysql.Open,
 		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return mysql.New(mysql.Config{Conn: pool}) },
 		SerialKey:     "bigint AUTO_INCREMENT PRIMARY KEY",
@@ -61,7 +66,8 @@ var databases = map[string]Database{
 	},
 	"sqlite": {
 		Name:          "sqlite",
-		DSN:           sqliteDSN,
+		DSN:           sqliteCreator(),
+		InboxDSN:      sqliteCreator(migrations.WithInbox()),
 		Dialector:     sqliteDialector,
 		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return &sqlite.Dialector{Conn: pool} },
 		SerialKey:     "integer PRIMARY KEY",
@@ -82,31 +88,74 @@ func sqliteDialector(dsn string) gorm.Dialector {
 	return &sqlite.Dialector{DriverName: "sqlite", DSN: dsn}
 }
 
-func postgresDSN(t testing.TB) string {
-	t.Helper()
-	testpg.Require(t)
-	return gormtest.DSN(t)
+// creator creates a migrated database for a test, and returns its DSN.
+type creator func(t testing.TB) string
+
+// postgresCreator copies a template. Unlike gormtest.DSN, it reuses the connections that create and drop the copies.
+func postgresCreator(options ...migrations.Option) creator {
+	const maxIdle = 4
+	open := sync.OnceValues(func() (*pgtemplate.Template, error) { return pgtemplate.Open(testpg.ServerDSN(), maxIdle, options...) })
+	return func(t testing.TB) string {
+		t.Helper()
+		testpg.Require(t)
+		template, err := open()
+		if err != nil {
+			t.Fatalf("prepare the test server (IDEMPOTENCY_TEST_DSN): %v", err)
+		}
+		name, err := template.Copy()
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() {
+			if err := template.Drop(name); err != nil {
+				t.Logf("could not drop database %s: %v", name, err)
+			}
+		})
+		return template.DSN(name)
+	}
 }
 
-func mysqlDSN(t testing.TB) string {
-	t.Helper()
-	return migrated(t, "mysql", mysqlserver.DSN(t))
+func mysqlCreator(options ...migrations.Option) creator {
+	return func(t testing.TB) string {
+		t.Helper()
+		return migrated(t, "mysql", mysqlserver.DSN(t), options...)
+	}
 }
 
-func sqliteDSN(t testing.TB) string {
-	t.Helper()
+// sqliteCreator migrates the first file, and copies it for later tests.
+func sqliteCreator(options ...migrations.Option) creator {
 	const settings = "?_pragma=busy_timeout(20000)&_pragma=journal_mode(WAL)&_pragma=foreign_keys(on)&_pragma=synchronous(OFF)"
-	return migrated(t, "sqlite", filepath.Join(t.TempDir(), "test.db")+settings)
+	var (
+		mu       sync.Mutex
+		template []byte
+	)
+	return func(t testing.TB) string {
+		t.Helper()
+		mu.Lock()
+		defer mu.Unlock()
+		path := filepath.Join(t.TempDir(), "test.db")
+		var err error
+		if template == nil {
+			migrated(t, "sqlite", path+settings, options...)
+			template, err = os.ReadFile(filepath.Clean(path))
+		} else {
+			err = os.WriteFile(path, template, 0o600)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		return path + settings
+	}
 }
 
-func migrated(t testing.TB, driver, dsn string) string {
+func migrated(t testing.TB, driver, dsn string, options ...migrations.Option) string {
 	t.Helper()
 	pool, err := sql.Open(driver, dsn)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer pool.Close()
-	if err := migrations.Up(t.Context(), pool); err != nil {
+	if err := migrations.Up(t.Context(), pool, options...); err != nil {
 		t.Fatal(err)
 	}
 	return dsn

@@ -1,5 +1,5 @@
 // Package testdb runs a test on every supported database. It may import the database drivers, the library's public
-// packages, testpg and mysqlserver.
+// packages, pgtemplate, testpg and mysqlserver.
 //
 // IDEMPOTENCY_TEST_DATABASES selects the databases, as a comma-separated list of postgres, sqlite and mysql. mysql is the
 // MySQL or MariaDB server that package mysqlserver finds. If one of them cannot be started, the test fails. Without the

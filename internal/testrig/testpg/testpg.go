@@ -50,6 +50,9 @@ func Require(t testing.TB) {
 	}
 }
 
+// ServerDSN returns the DSN of the server. Call [Require] first.
+func ServerDSN() string { return os.Getenv(dsnVariable) }
+
 // Check returns the reason why tests cannot use PostgreSQL, or nil.
 func Check() error {
 	names, err := NamedDatabases()
@@ -59,7 +62,7 @@ func Check() error {
 	if names != nil && !slices.Contains(names, "postgres") {
 		return errors.New("the test needs PostgreSQL: add postgres to " + databasesVariable)
 	}
-	if os.Getenv(dsnVariable) != "" {
+	if ServerDSN() != "" {
 		return nil
 	}
 	return startShared()
