@@ -2,7 +2,7 @@
 version: "2"
 
 run:
-  build-tags: [mysql, browser]
+  build-tags: [mysql, browser, exhaustive, lint]
 
 linters:
   default: all

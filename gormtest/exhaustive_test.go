@@ -110,7 +110,7 @@ func TestTimeoutNamesThePositionOfAHandlerWithItsOwnContext(t *testing.T) {
 			return errTry
 		})
 	}
-	requireFailure(t, "timed out after 3s at .*handlers_test.go", func(test *fakeTest) { Hammer(test, db, hangs, WithTimeout(3*time.Second)) })
+	requireFailure(t, "timed out after 3s at .*exhaustive_test.go", func(test *fakeTest) { Hammer(test, db, hangs, WithTimeout(3*time.Second)) })
 }
 
 // Only exempt tables and headers may change with each delivery.
@@ -127,4 +127,29 @@ func TestExemptNames(t *testing.T) {
 		requireFailure(t, "audits: INSERT", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("stocks", "X-Request-Id")) })
 		requireFailure(t, "different response.*X-Request-Id", func(test *fakeTest) { tool(test, openShop(t), noisy, WithExempt("audits")) })
 	}
+}
+
+// A handler that changes no row passes if it stores a response, or with WithoutRows.
+func TestHandlersThatChangeNoRow(t *testing.T) {
+	t.Parallel()
+	for _, tool := range tools {
+		tool(t, openShop(t), func(_ context.Context, db *gorm.DB, event int) (any, error) {
+			return idempotency.Do(db, "shop", eventID(event), nil, func(tx *gorm.DB) error { return idempotency.Respond(tx, 200, "pong") })
+		}, WithTimeout(generousTimeout))
+		tool(t, openShop(t), func(_ context.Context, db *gorm.DB, event int) (any, error) {
+			return idempotency.Do(db, "shop", eventID(event), nil, nothing)
+		}, WithTimeout(generousTimeout), WithoutRows())
+	}
+}
+
+// An event that is rejected throughout the burst is retried, as its provider would do.
+func TestHammerRetriesRejectedEvents(t *testing.T) {
+	t.Parallel()
+	var deliveries atomic.Int64
+	Hammer(t, openShop(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		if event == 1 && deliveries.Add(1) <= 10 {
+			return nil, errTry
+		}
+		return deliver(ctx, db, event)
+	}, WithTimeout(generousTimeout))
 }

@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -158,19 +157,6 @@ var correctHandlers = map[string]Deliver{
 
 // generousTimeout allows for a busy machine.
 const generousTimeout = 2 * time.Minute
-
-// A handler that changes no row passes if it stores a response, or with WithoutRows.
-func TestHandlersThatChangeNoRow(t *testing.T) {
-	t.Parallel()
-	for _, tool := range tools {
-		tool(t, openShop(t), func(_ context.Context, db *gorm.DB, event int) (any, error) {
-			return idempotency.Do(db, "shop", eventID(event), nil, func(tx *gorm.DB) error { return idempotency.Respond(tx, 200, "pong") })
-		}, WithTimeout(generousTimeout))
-		tool(t, openShop(t), func(_ context.Context, db *gorm.DB, event int) (any, error) {
-			return idempotency.Do(db, "shop", eventID(event), nil, nothing)
-		}, WithTimeout(generousTimeout), WithoutRows())
-	}
-}
 
 // wrongHandlers each have one bug. wantHammer and wantCrashPoints are regular expressions for the failure that the tool
 // reports. They are empty if it cannot detect the bug.
@@ -387,18 +373,6 @@ func requireCleanedUp(t *testing.T, db *gorm.DB) {
 	}
 }
 
-// An event that is rejected throughout the burst is retried, as its provider would do.
-func TestHammerRetriesRejectedEvents(t *testing.T) {
-	t.Parallel()
-	var deliveries atomic.Int64
-	Hammer(t, openShop(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		if event == 1 && deliveries.Add(1) <= 10 {
-			return nil, errTry
-		}
-		return deliver(ctx, db, event)
-	}, WithTimeout(generousTimeout))
-}
-
 // There are two crashes at COMMIT: one before the server receives it, and one after.
 func TestCrashesAtCommit(t *testing.T) {
 	t.Parallel()
@@ -447,4 +421,15 @@ func requireFailure(t *testing.T, want string, assertion func(*fakeTest)) {
 	if len(test.errors) > 1 {
 		t.Errorf("got %d failures, want at most 1", len(test.errors))
 	}
+}
+
+// The exhaustive tests check all of the handlers.
+func TestToolsTellACorrectHandlerFromAWrongOne(t *testing.T) {
+	t.Parallel()
+	Hammer(t, openShop(t), correctHandlers["Do"], WithEvents(2), WithTimeout(generousTimeout))
+
+	db := openShop(t)
+	wrong := wrongHandlers[0]
+	requireFailure(t, wrong.wantCrashPoints, func(test *fakeTest) { CrashPoints(test, db, wrong.deliver(t), WithTimeout(generousTimeout)) })
+	requireCleanedUp(t, db)
 }

@@ -1,16 +1,13 @@
 package migrations_test
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -121,54 +118,6 @@ func TestInvalidOptionsAreRejectedBeforeAnySQL(t *testing.T) {
 		} {
 			assertErrorContains(t, err, "idempotency: ", option)
 		}
-	}
-}
-
-// Up rejects existing objects that it cannot turn into a correct table, and leaves them unchanged.
-func TestUpRejectsIncompatibleSchemas(t *testing.T) {
-	t.Parallel()
-	const keys = `CREATE TABLE %s (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id))`
-	for name, c := range map[string]struct {
-		before        []string
-		table         string
-		partitions    int
-		wantParts     []string
-		wantErrSchema bool
-	}{
-		"a missing schema":       {table: "app.keys", wantParts: []string{`schema "app" does not exist`}},
-		"an application's table": {before: []string{`CREATE TABLE keys (id int)`}, wantParts: []string{"already has a table", "WithTable"}, wantErrSchema: true},
-		"a key of three columns": {before: []string{`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at))`}, wantParts: []string{"allows duplicate keys"}, wantErrSchema: true},
-		"partitions by time": {before: []string{
-			`CREATE TABLE keys (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id, claimed_at)) PARTITION BY RANGE (claimed_at)`,
-			`CREATE TABLE today PARTITION OF keys DEFAULT`,
-		}, wantParts: []string{"partitioned by range"}, wantErrSchema: true},
-		"versions of a dropped table": {before: []string{
-			`CREATE TABLE keys_goose_versions (LIKE made.keys_goose_versions INCLUDING ALL)`, `INSERT INTO keys_goose_versions SELECT * FROM made.keys_goose_versions`,
-		}, wantParts: []string{"recorded as applied in public.keys_goose_versions", "does not exist"}, wantErrSchema: true},
-		"no partitions": {before: []string{fmt.Sprintf(keys, "keys")}, partitions: 2, wantParts: []string{"exists without partitions", "docs/operations.md#partitioning"}},
-		"fewer partitions": {before: []string{
-			fmt.Sprintf(keys, "keys") + ` PARTITION BY HASH (source, event_id)`,
-			`CREATE TABLE a PARTITION OF keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)`, `CREATE TABLE b PARTITION OF keys FOR VALUES WITH (MODULUS 2, REMAINDER 1)`,
-		}, partitions: 4, wantParts: []string{"exists with 2 partitions, not 4", "WithPartitions(2)"}},
-		"a partition's name": {before: []string{`CREATE TABLE keys_p1 (id int)`}, partitions: 2, wantParts: []string{"already in use: keys_p1"}},
-		"an index's name": {before: []string{`CREATE TABLE old (id int)`, `CREATE INDEX idx_keys_claimed_at ON old (id)`},
-			wantParts: []string{"already in use: idx_keys_claimed_at"}},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			pool := openPool(t, emptyDatabase(t))
-			exec(t, pool, "CREATE SCHEMA made")
-			noError(t, migrations.Up(t.Context(), pool, migrations.WithTable("made.keys")))
-			exec(t, pool, c.before...)
-			before := queryLines(t, pool, relationsQuery)
-			err := migrations.Up(t.Context(), pool, migrations.WithTable(cmp.Or(c.table, "keys")), migrations.WithPartitions(c.partitions))
-			assertErrorContains(t, err, append(c.wantParts, "idempotency: migrate up: ")...)
-			if errors.Is(err, idempotency.ErrSchema) != c.wantErrSchema {
-				t.Errorf("errors.Is(%v, ErrSchema): got %t, want %t", err, !c.wantErrSchema, c.wantErrSchema)
-			}
-			exec(t, pool, "DROP TABLE IF EXISTS keys_goose_versions, keys_failures")
-			assertEqual(t, "relations", queryLines(t, pool, relationsQuery), strings.ReplaceAll(before, "\npublic.keys_goose_versions", ""))
-		})
 	}
 }
 

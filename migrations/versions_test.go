@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"testing"
-	"time"
 
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -69,41 +68,6 @@ func TestUpRaisesTheOldFillFactor(t *testing.T) {
 			exec(t, pool, c.alter, "DELETE FROM idempotency_goose_version WHERE version_id >= 2")
 			noError(t, migrations.Up(t.Context(), pool))
 			assertEqual(t, "options", queryLines(t, pool, "SELECT reloptions::text FROM pg_class WHERE relname ~ '^idempotency_keys(_p.)?$' AND relkind = 'r' ORDER BY relname"), c.want)
-		})
-	}
-}
-
-// Deliveries continue while a migration waits for a running handler.
-func TestDeliveriesContinueWhileUpWaits(t *testing.T) {
-	t.Parallel()
-	for name, versions := range map[string]string{
-		"a new migration":             "DELETE FROM idempotency_goose_version WHERE version_id >= 2",
-		"no versions":                 "DROP TABLE idempotency_goose_version",
-		"no versions, renamed before": "DROP TABLE idempotency_goose_version; ALTER INDEX idx_idempotency_keys_claimed_at RENAME TO renamed",
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			defer cancel()
-			pool := openPool(t, emptyDatabase(t))
-			noError(t, migrations.Up(ctx, pool))
-			const insert = "INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', md5(random()::text), '')"
-			exec(t, pool, "ALTER TABLE idempotency_keys DROP COLUMN response_body", versions)
-			handler, err := pool.BeginTx(ctx, nil)
-			noError(t, err)
-			defer handler.Rollback()
-			_, err = handler.ExecContext(ctx, insert)
-			noError(t, err)
-			up := make(chan error, 1)
-			go func() { up <- migrations.Up(ctx, pool) }()
-			for range 3 {
-				eventually(t, pool, "EXISTS (SELECT FROM pg_locks WHERE relation = 'idempotency_keys'::regclass AND mode = 'AccessExclusiveLock' AND NOT granted)")
-				_, err = pool.ExecContext(ctx, insert)
-				noError(t, err)
-			}
-			noError(t, handler.Commit())
-			noError(t, <-up)
-			assertEqual(t, "keys", queryLines(t, pool, "SELECT count(*)::text FROM idempotency_keys"), "4")
 		})
 	}
 }

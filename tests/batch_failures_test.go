@@ -101,49 +101,6 @@ func TestErrorTextDoesNotFailWholeBatch(t *testing.T) {
 	})
 }
 
-func TestSystemicFailureBoundsBisection(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		interrupted := map[string]string{
-			"postgres": "DO $$ BEGIN RAISE query_canceled; END $$",
-			"mysql":    "SIGNAL SQLSTATE '70100' SET MYSQL_ERRNO = 1114",
-			"sqlite":   "PRAGMA max_page_count = 200; INSERT INTO orders (event) VALUES (zeroblob(1000000))",
-		}[testdb.Of(t).Name]
-		for name, fault := range map[string]func(*gorm.DB) error{
-			"missing table":   func(tx *gorm.DB) error { return tx.Exec("DELETE FROM missing").Error },
-			"interrupted":     func(tx *gorm.DB) error { return tx.Exec(interrupted).Error },
-			"handler timeout": func(*gorm.DB) error { return store.ErrHandlerTimeout },
-		} {
-			t.Run(name, func(t *testing.T) {
-				db := openDB(t, dbOptions{})
-				events := numberedEvents(64)
-				bad := events
-				calls := 0
-				handler := func(tx *gorm.DB, fresh []idempotency.Event) error {
-					calls++
-					if containsEvent(bad, fresh[0]) {
-						return fault(tx)
-					}
-					return placeOrders(tx, fresh)
-				}
-				results, _ := idempotency.DoBatch(db, "s", events, handler)
-				if calls > 20 {
-					t.Errorf("got %d handler calls, want at most 20", calls)
-				}
-				for i, result := range results {
-					if !idempotency.Retryable(result.Err) {
-						t.Fatalf("event %d: got %v, want a retryable error", i, result.Err)
-					}
-				}
-
-				bad = events[:61]
-				_, _ = idempotency.DoBatch(db, "s", events, handler)
-				requireAppliedInOrder(t, db, events[61:])
-			})
-		}
-	})
-}
-
 func TestBatchReportsEveryFailure(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -1,12 +1,10 @@
 package tests
 
 import (
-	"context"
 	"database/sql"
 	"errors"
 	"slices"
 	"testing"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -66,34 +64,6 @@ func TestRetriedChunkKeepsInputOrder(t *testing.T) {
 			})
 		}
 	})
-}
-
-// The client has dropped the connection, but the server holds the keys until the statement ends.
-func TestBatchWaitsForItsInterruptedTransaction(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		slow := "DO SLEEP(1)"
-		if testdb.Of(t).Has(testdb.PostgreSQL) {
-			slow = "DO $$ BEGIN PERFORM pg_sleep(1); EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(1); END $$"
-		}
-		db := openDB(t, dbOptions{})
-		events := numberedEvents(4)
-		calls := 0
-		_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
-			calls++
-			switch calls {
-			case 1:
-				return errRollback
-			case 2:
-				ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
-				defer cancel()
-				return errors.Join(tx.WithContext(ctx).Exec(slow).Error, errRollback)
-			}
-			return placeOrders(tx, fresh)
-		}, idempotency.WithWait(longTimeout))
-		requireNoError(t, err)
-		requireAppliedInOrder(t, db, events)
-	}, testdb.RowLocks)
 }
 
 func TestBatchStopsAtChunkThatCannotBeRetried(t *testing.T) {

@@ -305,21 +305,6 @@ func TestDecideCountsFailuresOfOtherServicesAndTimeouts(t *testing.T) {
 	})
 }
 
-// One slow event must not use up the attempts of the others.
-func TestDecideDoesNotCountABatchThatWasNotBisected(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		defer cancel()
-		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("a", "slow"), func(*gorm.DB, []idempotency.Event) error {
-			<-ctx.Done()
-			return ctx.Err()
-		})
-		assertDecision(t, results[0].Err, idempotency.Pause)
-	})
-}
-
 func TestBatchErrorIsNotAcknowledgedBecauseOfASkippedEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
-	"strings"
 	"testing"
 	"time"
 
@@ -33,27 +32,6 @@ func openLogged(t *testing.T, config idempotency.Config) (db *gorm.DB, dsn strin
 		dsn = withShortBusyTimeout(dsn)
 	}
 	return openDB(t, dbOptions{dsn: dsn, config: config, gorm: gorm.Config{Logger: logs}}), dsn, logs
-}
-
-func TestGoroutineWithASiblingSpanJoins(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		if strings.HasSuffix(t.Name(), "/Handler") {
-			enter = viaRetryingHandler // The usual one cancels its own copy of the context.
-		}
-		logs := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
-		request := t.Context()
-		for _, result := range []error{errRollback, nil} {
-			err := enter(db.WithContext(withTraceID(request)), "e", func(*gorm.DB) error {
-				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(withTraceID(request))) }))
-				return result
-			})
-			requireFailure(t, err, result)
-		}
-		assertOrderCount(t, db, "e", 1)
-		assertWarnings(t, logs, "if they are the handler's work, give them its context")
-	}, testdb.GoroutineFallback)
 }
 
 func TestRollbackLogsEachEscapedWriteOnce(t *testing.T) {
@@ -121,22 +99,6 @@ func TestContextOnlyLogsAWriteOutsideTheTransactionImmediately(t *testing.T) {
 		requireFailure(t, enter(db, "fails", func(*gorm.DB) error {
 			writeHere(db)
 			return errRollback
-		}), errRollback)
-		assertWarnings(t, logs, warning)
-	})
-}
-
-func TestEscapedWriteIsLoggedThroughEveryEntryPoint(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db, _, logs := openLogged(t, idempotency.Config{ContextOnly: true})
-		caller := withTraceID(t.Context())
-		var warning string
-		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
-			return onGoroutine(func() error {
-				warning = writeHere(db.WithContext(withTraceID(caller)))
-				return errRollback
-			})
 		}), errRollback)
 		assertWarnings(t, logs, warning)
 	})

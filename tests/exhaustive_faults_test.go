@@ -15,6 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
@@ -364,5 +365,64 @@ func TestToolsTreatAddLikeAnyWrite(t *testing.T) {
 				return err
 			}, opts...)
 		})
+	})
+}
+
+// A cancellation between storing the response and the end of the commit keeps the delivery atomic. The outcome is
+// unknown only if COMMIT was already in transit.
+func TestCancellationDuringCommitIsAtomic(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		completed := func() {}
+		db, trace := openTraced(t, dbOptions{
+			dsn: dsn,
+			gorm: gorm.Config{Logger: stepLogger{
+				Interface: logger.Discard,
+				afterStep: func(step string) {
+					if step == "complete" {
+						completed()
+					}
+				},
+			}},
+		})
+		other := openDB(t, dbOptions{dsn: dsn})
+		for round := range 3 * 50 {
+			id := fmt.Sprintf("e%d", round)
+			ctx, cancel := context.WithCancel(t.Context())
+			completed = func() {}
+			trace.beforeEach(nil)
+			switch round % 3 {
+			case 0:
+				completed = cancel
+			case 1:
+				completed = func() { time.AfterFunc(rand.N(2*time.Millisecond), cancel) }
+			case 2:
+				trace.beforeStep("commit", func(*pgx.Conn) { cancel() })
+			}
+			_, err := idempotency.Do(db.WithContext(ctx), "s", id, nil, placeOrder(id))
+			cancel()
+			// Use one statement, because the server may still be committing.
+			rows := queryValue[int](t, other, `SELECT (SELECT count(*) FROM idempotency_keys WHERE event_id = ?) +
+				(SELECT count(*) FROM orders WHERE event = ?)`, id, id)
+			unknown := errors.Is(err, idempotency.ErrOutcomeUnknown)
+			committed := rows == 2 && (err == nil || unknown)
+			rolledBack := rows == 0 && err != nil
+			if !committed && !rolledBack {
+				t.Errorf("round %d: got %d rows and error %v, want both rows or neither, consistent with the error",
+					round, rows, err)
+			}
+			if err != nil && !errors.Is(err, context.Canceled) {
+				t.Errorf("round %d: got %v, want nil or context.Canceled", round, err)
+			}
+			cancelledBeforeCommit := round%3 == 0
+			if cancelledBeforeCommit && (err == nil || unknown) {
+				t.Errorf("round %d: got %v, want a rollback with a known outcome", round, err)
+			}
+			_, err = idempotency.Do(other, "s", id, nil, placeOrder(id), idempotency.WithWait(longTimeout))
+			requireNoError(t, err)
+			assertOrderCount(t, other, id, 1)
+		}
+		requirePoolIdle(t, db)
 	})
 }

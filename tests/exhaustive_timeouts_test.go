@@ -12,6 +12,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"syscall"
@@ -353,4 +354,127 @@ func TestFrozenProcessLosesItsKey(t *testing.T) {
 		}
 		assertOrderCount(t, db, "evt", 1)
 	}, testdb.Server)
+}
+
+// The client has dropped the connection, but the server holds the keys until the statement ends.
+func TestBatchWaitsForItsInterruptedTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		slow := "DO SLEEP(1)"
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			slow = "DO $$ BEGIN PERFORM pg_sleep(1); EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(1); END $$"
+		}
+		db := openDB(t, dbOptions{})
+		events := numberedEvents(4)
+		calls := 0
+		_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+			calls++
+			switch calls {
+			case 1:
+				return errRollback
+			case 2:
+				ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
+				defer cancel()
+				return errors.Join(tx.WithContext(ctx).Exec(slow).Error, errRollback)
+			}
+			return placeOrders(tx, fresh)
+		}, idempotency.WithWait(longTimeout))
+		requireNoError(t, err)
+		requireAppliedInOrder(t, db, events)
+	}, testdb.RowLocks)
+}
+
+// Calls return while the table is locked. Their failures are combined, and written when it is unlocked.
+func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn, maxConns: 4})
+		for n := range 8 {
+			requireProcessed(t, db, strconv.Itoa(n))
+		}
+		unlock := lockFailuresTable(t, dsn)
+		began := time.Now()
+		var calls sync.WaitGroup
+		for n := range 16 {
+			calls.Go(func() { failWithMismatch(t, db, strconv.Itoa(n%8)) })
+		}
+		calls.Wait()
+		if took := time.Since(began); took < time.Second && testdb.Of(t).Has(testdb.Server) {
+			t.Errorf("the calls waited %v for their failures to be written, want a second", took)
+		}
+		unlock()
+		awaitFailureRows(t, db, "times = 2", 8)
+		if !testdb.Of(t).Has(testdb.PostgreSQL) {
+			return
+		}
+		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
+			t.Errorf("the queued failures took %d statements, want 1", writes)
+		}
+	})
+}
+
+// One slow event must not use up the attempts of the others.
+func TestDecideDoesNotCountABatchThatWasNotBisected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("a", "slow"), func(*gorm.DB, []idempotency.Event) error {
+			<-ctx.Done()
+			return ctx.Err()
+		})
+		assertDecision(t, results[0].Err, idempotency.Pause)
+	})
+}
+
+func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, credit := range recoverableCredits {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db, commit := openWithLockTimeout(t)
+				err := viaDo(db, "e", func(tx *gorm.DB) error {
+					_ = credit(db, tx)
+					return nil
+				})
+				if !idempotency.Transient(err) {
+					t.Fatalf("without a retry: got %v, want a transient error", err)
+				}
+				requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+					if credit(db, tx) == nil {
+						t.Error("the first attempt succeeded, want a lock timeout")
+					}
+					commit()
+					return credit(db, tx)
+				}))
+				assertBalance(t, db, 1, 101)
+			})
+		}
+	}, testdb.RowLocks)
+}
+
+// recoverableCredits add 1 to wallet 1, in ways that leave the transaction usable after an error.
+var recoverableCredits = map[string]func(db, tx *gorm.DB) error{
+	"global handle": func(db, tx *gorm.DB) error { return creditWallet(globalHandle(db, tx), 1) },
+	"savepoint": func(_, tx *gorm.DB) error {
+		return tx.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 1) })
+	},
+	"locking read": func(db, tx *gorm.DB) error {
+		return globalHandle(db, tx).Transaction(func(tx *gorm.DB) error {
+			if err := tx.Clauses(forUpdate).Take(&wallet{}, 1).Error; err != nil {
+				return err
+			}
+			return creditWallet(tx, 1)
+		})
+	},
+	"without GORM": func(db, tx *gorm.DB) error {
+		_, err := db.ConnPool.ExecContext(tx.Statement.Context, "UPDATE wallets SET balance = balance + 1 WHERE id = 1")
+		return err
+	},
+	"inner delivery": func(_, tx *gorm.DB) error {
+		return viaDo(tx, "inner", func(tx *gorm.DB) error { return creditWallet(tx, 1) })
+	},
 }

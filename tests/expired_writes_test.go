@@ -88,23 +88,6 @@ func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
-func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
-		requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
-			cancelled, cancel := context.WithCancel(tx.Statement.Context)
-			cancel()
-			requireError(t, writeOrder(db.WithContext(cancelled)), context.Canceled)
-			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
-			defer cancel()
-			requireError(t, db.WithContext(expired).Find(&[]order{}).Error, context.DeadlineExceeded)
-			return writeOrder(db)
-		}))
-		assertOrderCount(t, db, "e", 1)
-	}, testdb.GoroutineFallback)
-}
-
 // The client disconnects during WithBefore. The store uses the request's context, and its error is ignored.
 func TestWithBeforeCommitsNoKeyWithoutItsRecord(t *testing.T) {
 	t.Parallel()
@@ -165,22 +148,6 @@ func TestEnclosingTransactionIsNotTheRetryOfAnExpiredOne(t *testing.T) {
 				return insertOrder(tx, "a different write")
 			})
 		}), context.DeadlineExceeded)
-	})
-}
-
-func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
-		requireNoError(t, enter(db, "e", func(tx *gorm.DB) (err error) {
-			for _, timeout := range []time.Duration{0, longTimeout} {
-				ctx, cancel := context.WithTimeout(tx.Statement.Context, timeout)
-				err = tx.WithContext(ctx).Transaction(writeOrder)
-				cancel()
-			}
-			return err
-		}))
-		assertOrderCount(t, db, "e", 1)
 	})
 }
 

@@ -6,11 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
@@ -115,36 +113,6 @@ func failWithMismatch(t *testing.T, db *gorm.DB, id string) {
 	assertError(t, err, idempotency.ErrDigestMismatch)
 }
 
-// Calls return while the table is locked. Their failures are combined, and written when it is unlocked.
-func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		db := openDB(t, dbOptions{dsn: dsn, maxConns: 4})
-		for n := range 8 {
-			requireProcessed(t, db, strconv.Itoa(n))
-		}
-		unlock := lockFailuresTable(t, dsn)
-		began := time.Now()
-		var calls sync.WaitGroup
-		for n := range 16 {
-			calls.Go(func() { failWithMismatch(t, db, strconv.Itoa(n%8)) })
-		}
-		calls.Wait()
-		if took := time.Since(began); took < time.Second && testdb.Of(t).Has(testdb.Server) {
-			t.Errorf("the calls waited %v for their failures to be written, want a second", took)
-		}
-		unlock()
-		awaitFailureRows(t, db, "times = 2", 8)
-		if !testdb.Of(t).Has(testdb.PostgreSQL) {
-			return
-		}
-		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
-			t.Errorf("the queued failures took %d statements, want 1", writes)
-		}
-	})
-}
-
 // While another process holds SQLite's write lock, the writer of failures does not keep the pool's only connection for
 // the application's busy_timeout, and it leaves that setting as it was.
 func TestWaitingFailureDoesNotOccupyThePool(t *testing.T) {
@@ -165,18 +133,6 @@ func TestWaitingFailureDoesNotOccupyThePool(t *testing.T) {
 		unlock()
 		awaitFailureRows(t, db, "times = 1", 1)
 	}, testdb.SQLite)
-}
-
-func TestFailuresOfALargeBatchAreAllListed(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db, trace := openTraced(t, dbOptions{maxConns: 1})
-		failBatch(t, db, 2500)
-		awaitFailureRows(t, db, "times = 1", 2500)
-		if writes := trace.count("failure"); writes != 3 {
-			t.Errorf("the failures took %d statements, want 3", writes)
-		}
-	})
 }
 
 // tenantRoutingPool chooses a database by context.
@@ -338,22 +294,6 @@ func TestProcessedEventIsNotListedAsFailed(t *testing.T) {
 		failDelivery(t, db, "e", reasonError("declined"))
 		awaitListedFailures(t, db, "s e 3: declined")
 		requireProcessed(t, db, "e")
-		assertListedFailures(t, db)
-	})
-}
-
-func TestResolvedFailuresDoNotReturnWhenKeysExpire(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
-		insertFailures(t, db, 1, store.FailureBatchSize+1)
-		mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
-			SELECT source, event_id, '', last_at, last_at, last_at FROM idempotency_keys_failures`)
-		report, err := newSweeper(t, db, idempotency.SweeperConfig{Pause: time.Millisecond}).Sweep(t.Context())
-		requireNoError(t, err)
-		if report.Deleted != store.FailureBatchSize+1 {
-			t.Errorf("the sweep deleted %d keys, want all", report.Deleted)
-		}
 		assertListedFailures(t, db)
 	})
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -291,19 +290,6 @@ func TestFailuresAreSwept(t *testing.T) {
 		awaitFailureRows(t, db, "TRUE", 1)
 		assertListedFailures(t, db, "s 1 1: ")
 	})
-}
-
-// failBatch delivers a batch, and then fails each of its events with a digest mismatch.
-func failBatch(t *testing.T, db *gorm.DB, size int) {
-	t.Helper()
-	events := make([]idempotency.Event, size)
-	for version, want := range []error{nil, idempotency.ErrDigestMismatch} {
-		for n := range events {
-			events[n] = idempotency.Event{ID: strconv.Itoa(n), Body: []byte(strconv.Itoa(version))}
-		}
-		_, err := idempotency.DoBatch(db, "batch", events, func(*gorm.DB, []idempotency.Event) error { return nil })
-		requireError(t, err, want)
-	}
 }
 
 func TestEventsOfABatchAreListedByTheirOwnIDs(t *testing.T) {

@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -17,7 +16,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // longTimeout is longer than any legitimate wait in these tests. Reaching it means that something hangs.
@@ -64,15 +62,6 @@ func unpipelinedDialector(t testing.TB, dsn string) gorm.Dialector {
 		return postgres.Open(dsn)
 	}
 	return testdb.Of(t).Dialector(dsn)
-}
-
-// pgxDialector returns a pgx dialector. With IDEMPOTENCY_TEST_PIPELINE=on it uses pipelining, which must not change any
-// result.
-func pgxDialector(dsn string) gorm.Dialector {
-	if os.Getenv("IDEMPOTENCY_TEST_PIPELINE") != "on" {
-		return postgres.Open(dsn)
-	}
-	return pipeline.Open(dsn)
 }
 
 // newRole creates a role without privileges, and drops it when the test ends.

@@ -1,11 +1,13 @@
 package tests
 
 import (
+	"context"
 	"fmt"
 	"runtime"
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -80,4 +82,15 @@ func TestRecordChecksTheInbox(t *testing.T) {
 			gormtest.RequireKey(t, db, "second", "1")
 		})
 	}, testdb.RowLocks)
+}
+
+func TestToolsPassAHandlerOnEachDatabase(t *testing.T) {
+	t.Parallel()
+	deliver := func(_ context.Context, db *gorm.DB, event int) (any, error) {
+		return idempotency.Do(db, "shop", fmt.Sprint(event), nil, writeOrder)
+	}
+	testdb.Each(t, func(t *testing.T) {
+		gormtest.Hammer(t, openDB(t, dbOptions{}), deliver, gormtest.WithEvents(2), gormtest.WithTimeout(2*time.Minute))
+		gormtest.CrashPoints(t, openDB(t, dbOptions{}), deliver, gormtest.WithTimeout(2*time.Minute))
+	})
 }

@@ -37,56 +37,6 @@ func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// recoverableCredits add 1 to wallet 1, in ways that leave the transaction usable after an error.
-var recoverableCredits = map[string]func(db, tx *gorm.DB) error{
-	"global handle": func(db, tx *gorm.DB) error { return creditWallet(globalHandle(db, tx), 1) },
-	"savepoint": func(_, tx *gorm.DB) error {
-		return tx.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 1) })
-	},
-	"locking read": func(db, tx *gorm.DB) error {
-		return globalHandle(db, tx).Transaction(func(tx *gorm.DB) error {
-			if err := tx.Clauses(forUpdate).Take(&wallet{}, 1).Error; err != nil {
-				return err
-			}
-			return creditWallet(tx, 1)
-		})
-	},
-	"without GORM": func(db, tx *gorm.DB) error {
-		_, err := db.ConnPool.ExecContext(tx.Statement.Context, "UPDATE wallets SET balance = balance + 1 WHERE id = 1")
-		return err
-	},
-	"inner delivery": func(_, tx *gorm.DB) error {
-		return viaDo(tx, "inner", func(tx *gorm.DB) error { return creditWallet(tx, 1) })
-	},
-}
-
-func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for name, credit := range recoverableCredits {
-			t.Run(name, func(t *testing.T) {
-				t.Parallel()
-				db, commit := openWithLockTimeout(t)
-				err := viaDo(db, "e", func(tx *gorm.DB) error {
-					_ = credit(db, tx)
-					return nil
-				})
-				if !idempotency.Transient(err) {
-					t.Fatalf("without a retry: got %v, want a transient error", err)
-				}
-				requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
-					if credit(db, tx) == nil {
-						t.Error("the first attempt succeeded, want a lock timeout")
-					}
-					commit()
-					return credit(db, tx)
-				}))
-				assertBalance(t, db, 1, 101)
-			})
-		}
-	}, testdb.RowLocks)
-}
-
 func TestDifferentIncrementIsNotARetry(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

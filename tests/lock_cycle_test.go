@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -52,60 +51,6 @@ func assertLockCycle(t *testing.T, err error) {
 }
 
 // SQLite runs one handler at a time, so the tests with two handlers need row locks.
-
-func TestLockCycleFailsOneDelivery(t *testing.T) {
-	t.Parallel()
-	type transfer func(ctx context.Context, s *accountStore, from, to int, meet func()) error
-	for name, run := range map[string]transfer{
-		"one mutex at a time": func(ctx context.Context, s *accountStore, from, to int, meet func()) error {
-			err := s.credit(ctx, from)
-			meet()
-			return errors.Join(err, s.credit(ctx, to))
-		},
-		"on a goroutine that ignores errors": func(ctx context.Context, s *accountStore, from, to int, meet func()) error {
-			return onGoroutine(func() error {
-				_ = s.credit(ctx, from)
-				meet()
-				defer idempotency.Lock(ctx, &s.mu[to])() // It must stay reentrant after the rollback.
-				_ = s.credit(ctx, to)
-				return nil
-			})
-		},
-		"both mutexes, without defer": func(ctx context.Context, s *accountStore, from, to int, meet func()) error {
-			unlock := idempotency.Lock(ctx, &s.mu[from])
-			meet()
-			err := errors.Join(s.credit(ctx, from), s.credit(ctx, to))
-			unlock()
-			return err
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-				store := &accountStore{db: openWallets(t, dbOptions{})}
-				meet := rendezvous()
-				deliver := func(i int) error {
-					return enter(store.db, fmt.Sprint(i), func(tx *gorm.DB) error { return run(tx.Statement.Context, store, 1+i, 2-i, meet) })
-				}
-				var failures atomic.Int32
-				requireNoError(t, runConcurrently(2, func(i int) error {
-					if err := deliver(i); err != nil {
-						assertLockCycle(t, err)
-						failures.Add(1)
-					}
-					return nil
-				}))
-				if got := failures.Load(); got != 1 {
-					t.Errorf("%d deliveries failed, want 1", got)
-				}
-				assertBalance(t, store.db, 1, 1)
-				requireNoError(t, errors.Join(deliver(0), deliver(1)))
-				assertBalance(t, store.db, 1, 2)
-				assertBalance(t, store.db, 2, 2)
-			}, testdb.RowLocks)
-		})
-	}
-}
 
 func TestLockCycleIsRetriedLikeADeadlock(t *testing.T) {
 	t.Parallel()
@@ -174,34 +119,6 @@ func TestLockCycleWithAnIndependentInnerDeliveryFails(t *testing.T) {
 		}))
 		assertBalance(t, store.db, 1, 1)
 	}, testdb.RowLocks)
-}
-
-func TestLockPerAccountLosesNoTransfer(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		const workers = 6
-		const transfers = 15
-		store := &accountStore{db: openWallets(t, dbOptions{})}
-		requireNoError(t, store.db.Create([]wallet{{ID: 3}, {ID: 4}}).Error)
-		requireNoError(t, runConcurrently(workers, func(worker int) error {
-			random := rand.New(rand.NewPCG(1, uint64(worker)))
-			for done := 0; done < transfers; {
-				accounts := random.Perm(4)
-				err := viaDo(store.db, fmt.Sprint(worker, "-", done), func(tx *gorm.DB) error {
-					return errors.Join(store.credit(tx.Statement.Context, 1+accounts[0]), store.credit(tx.Statement.Context, 1+accounts[1]))
-				})
-				if err == nil {
-					done++
-				} else if !idempotency.Transient(err) {
-					return err
-				}
-			}
-			return nil
-		}))
-		if total := queryValue[int](t, store.db, "SELECT sum(balance) FROM wallets"); total != 2*workers*transfers {
-			t.Errorf("got a total of %d, want %d", total, 2*workers*transfers)
-		}
-	})
 }
 
 func TestSessionLockReleasedAfterAWriteIsLoggedOnce(t *testing.T) {

@@ -2,7 +2,6 @@ package tests
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"testing"
 
@@ -29,26 +28,6 @@ func (s *walletStore) unlocked() bool {
 	}
 	defer s.mu.Unlock()
 	return true
-}
-
-// The handler writes through tx, so the mutex must be held until the commit, whichever context Lock is given.
-func TestLockFindsAContextOnlyHandlerByItsGoroutine(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, dbOptions{config: idempotency.Config{ContextOnly: true}})}
-		caller := withTraceID(t.Context())
-		requireNoError(t, enter(store.db.WithContext(caller), "e", func(tx *gorm.DB) error {
-			unlock := idempotency.Lock(caller, &store.mu)
-			err := creditWallet(tx, 1)
-			unlock()
-			if store.unlocked() {
-				t.Error("the mutex is unlocked before the transaction has ended")
-			}
-			return err
-		}))
-		eventually(t, "the mutex is unlocked", store.unlocked)
-		assertBalance(t, store.db, 1, 1)
-	})
 }
 
 func TestLockIsHeldUntilTheTransactionEnds(t *testing.T) {
@@ -111,40 +90,6 @@ func TestLockLastsForTheCallersTransaction(t *testing.T) {
 		requireNoError(t, <-outsider)
 		assertBalance(t, store.db, 1, 4)
 	})
-}
-
-// With one connection, deliveries must take the mutex before the connection, as other code does.
-func TestLockAroundTheDeliveryKeepsLockOrder(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		store := &walletStore{db: openWallets(t, dbOptions{maxConns: 1})}
-		requireNoError(t, runConcurrently(20, func(i int) error {
-			if i%2 == 0 {
-				return store.credit(t.Context())
-			}
-			defer idempotency.Lock(t.Context(), &store.mu)()
-			return enter(store.db, fmt.Sprint(i), func(tx *gorm.DB) error { return store.credit(tx.Statement.Context) })
-		}))
-		assertBalance(t, store.db, 1, 20)
-	})
-}
-
-func TestLockLosesNoUpdateToAnOldSnapshot(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db, commit := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
-		store := &walletStore{db: db}
-		commit = sync.OnceFunc(commit)
-		handler := func(tx *gorm.DB) error {
-			assertBalance(t, tx, 2, 0)
-			commit()
-			return store.credit(tx.Statement.Context)
-		}
-		if enter(db, "e", handler) != nil { // PostgreSQL reports a serialization failure.
-			requireNoError(t, enter(db, "e", handler))
-		}
-		assertBalance(t, db, 1, 101)
-	}, testdb.RowLocks)
 }
 
 func TestLockEndsWithABrokenTransactionOfTheCaller(t *testing.T) {

@@ -12,7 +12,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 var sleepFunction = perDatabase[string]{postgres: "pg_sleep", mysql: "SLEEP"}
@@ -413,34 +412,4 @@ func TestSavepointsOfOtherHandles(t *testing.T) {
 		})
 		requireNoError(t, err)
 	}, testdb.AbortOnError, testdb.GoroutineFallback)
-}
-
-// PostgreSQL caches 64 subtransaction IDs per transaction. A store that reads before each write stays within that
-// limit, and a failed read is still rolled back individually.
-func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for name, driver := range map[string]func(string) gorm.Dialector{"pgx": pgxDialector, "pipeline": pipeline.Open} {
-			db := openDB(t, dbOptions{dialector: driver(testdb.Of(t).DSN(t))})
-			const writes = 300
-			_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-				for n := range writes {
-					if err := db.Where("event = ?", fmt.Sprint(n)).FirstOrCreate(&order{Event: fmt.Sprint(n)}).Error; err != nil {
-						return err
-					}
-					if n%50 == 0 && db.Exec("SELECT 1 / (count(*) - count(*)) FROM orders").Error == nil {
-						t.Error("the invalid read succeeded, want an error")
-					}
-				}
-				if used := queryValue[int](t, tx, "SELECT count(DISTINCT xmin::text) FROM orders"); used > 64 {
-					t.Errorf("%s: %d writes used %d transaction IDs, want at most 64", name, writes, used)
-				}
-				return nil
-			})
-			requireNoError(t, err)
-			if got := queryValue[int](t, db, "SELECT count(DISTINCT event) FROM orders"); got != writes {
-				t.Errorf("%s: got %d committed writes, want %d", name, got, writes)
-			}
-		}
-	}, testdb.PostgreSQL, testdb.GoroutineFallback)
 }

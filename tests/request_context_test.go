@@ -53,25 +53,6 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
-// The application's context has a custom type and no values. The tracer's value must not make it look unrelated.
-func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
-		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
-		requireNoError(t, db.Callback().Create().Before("idempotency:handler:begin").Register("tracer", startSpan))
-		requireNoError(t, db.Callback().Raw().Before("idempotency:handler").Register("tracer", startSpan))
-		application := &frameworkContext{Context: context.Background()}
-		requireFailure(t, enter(db.WithContext(withTraceID(application)), "e", func(*gorm.DB) error {
-			for _, name := range []string{"Create", "Exec"} {
-				requireNoError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }))
-			}
-			return errRollback
-		}), errRollback)
-		assertOrderCount(t, db, "e", 0)
-	}, testdb.GoroutineFallback)
-}
-
 // httpVersion is the protocol of a test server.
 type httpVersion int
 

@@ -2,7 +2,6 @@ package tests
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"testing"
@@ -109,18 +108,4 @@ func TestFaultyTraceDoesNotChangeTheResult(t *testing.T) {
 			requireProcessed(t, db, "e")
 		}
 	})
-}
-
-// The span's value must not make a context that derives from the caller's look like that of another request.
-func TestTraceDoesNotChangeWhichStatementsJoin(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{config: new(spanRecorder).config()})
-		caller := withTraceID(t.Context())
-		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
-			write := func() error { return writeOrder(db.WithContext(withTraceID(caller))) }
-			return errors.Join(write(), onGoroutine(write), errRollback)
-		}), errRollback)
-		assertOrderCount(t, db, "e", 0)
-	}, testdb.GoroutineFallback)
 }

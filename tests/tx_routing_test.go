@@ -8,7 +8,6 @@ import (
 	"reflect"
 	"runtime"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -273,32 +272,6 @@ func TestValuerWriteIsRejected(t *testing.T) {
 		})
 		requireError(t, err, idempotency.ErrRefused)
 		requireRolledBack(t, db, err)
-	})
-}
-
-// A goroutine's writes join the transaction, even while the handler is using its tx.
-func TestGoroutinesWriteConcurrentlyWithHandlerTx(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
-		const rounds = 200
-		for n := range rounds {
-			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error {
-				errs := make([]error, 3)
-				var goroutines sync.WaitGroup
-				for i := range errs {
-					goroutines.Go(func() {
-						time.Sleep(time.Duration(n*i) * time.Microsecond)
-						errs[i] = writeOrder(db.WithContext(tx.Statement.Context))
-					})
-				}
-				err := errors.Join(writeOrder(tx), writeOrder(tx), writeOrder(tx))
-				goroutines.Wait()
-				return errors.Join(err, errors.Join(errs...))
-			})
-			requireNoError(t, err)
-		}
-		assertOrderCount(t, db, "e", 6*rounds)
 	})
 }
 

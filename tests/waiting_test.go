@@ -138,27 +138,6 @@ func TestBurstOfDuplicatesUsesOneConnection(t *testing.T) {
 	})
 }
 
-// Duplicates of an event that completed long ago do not wait for each other, so none gets ErrInFlight even with high
-// network latency.
-func TestDuplicatesOfCompletedEventAreNotInFlight(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db, trace := openTraced(t, dbOptions{maxConns: 40})
-		requireProcessed(t, db, "evt")
-		// Simulate network latency.
-		trace.beforeEach(func(*pgx.Conn, string) { time.Sleep(10 * time.Millisecond) })
-		var duplicates []*asyncCall
-		for range 200 {
-			duplicates = append(duplicates, startOrderCall(db, "evt", idempotency.WithWait(500*time.Millisecond)))
-		}
-		for _, call := range duplicates {
-			if result, err := call.wait(t); err != nil || !result.Replayed {
-				t.Errorf("got %+v, %v; want a replay", result, err)
-			}
-		}
-	})
-}
-
 // With a wait of zero, a call learns from memory that another call in its process holds the key.
 func TestZeroWaitReturnsInFlightWithoutSQL(t *testing.T) {
 	t.Parallel()

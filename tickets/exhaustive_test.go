@@ -67,3 +67,40 @@ func TestPagingThroughEqualTimestamps(t *testing.T) {
 		}
 	})
 }
+
+// Totals are exact up to 1,000, and are marked as a lower bound above that.
+func TestTotals(t *testing.T) {
+	testdb.Each(t, func(t *testing.T) {
+		now := time.Now().Add(-time.Second)
+		var keys []testsql.Key
+		failures := []testsql.Failure{{Source: "old", EventID: "lost", Last: longAgo, Reason: "declined"}}
+		for source, count := range map[string]int{"few": 50, "limit": 1000, "many": 1001} {
+			for n := range count {
+				keys = append(keys, testsql.Key{Source: source, EventID: fmt.Sprint("evt_", n), ClaimedAt: now})
+				failures = append(failures, testsql.Failure{Source: source, EventID: fmt.Sprint("lost_", n), Last: now, Reason: "declined"})
+			}
+		}
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, testsql.InsertKeys(t, keys...)+testsql.InsertFailures(t, failures...))
+		withFrozenClock(t, dsn, func(t *testing.T, h http.Handler) {
+			checkPages(t, h, []pageCheck{
+				{target: "/", want: []string{"Showing 5 of 1,000&#43;<", "Showing 50 of 1,000&#43;<", "View all", "Next page"}},
+				{
+					target:  "/?source=few",
+					want:    []string{"Showing 5 of 50<", ">50 total<", `"?failed=&amp;source=few"`},
+					notWant: []string{"Next page"},
+				},
+				{target: "/?source=limit", want: []string{"Showing 5 of 1,000<", "Showing 50 of 1,000<"}},
+				{target: "/?source=many", want: []string{"Showing 5 of 1,000&#43;<", "Showing 50 of 1,000&#43;<"}},
+				{target: "/?source=few&before=2999-01-01T00:00:00Z", want: []string{"Showing 50 of 50 remaining<"}},
+				{target: "/?failed&source=limit&before=2999-01-01T00:00:00Z", want: []string{">1,000 unresolved failures<", "Showing 50<"}},
+				{target: "/?id=evt_99", want: []string{">22 total<"}},
+				{target: "/?failed&source=few", want: []string{">50 unresolved failures<"}, notWant: []string{"Next page"}},
+				{target: "/?failed&source=many", want: []string{">1,001 unresolved failures<", "Next page"}},
+
+				// This source is not in the menu, because its failure is not among the newest 1,000.
+				{target: "/?source=old&id=nothing", want: []string{"No events match"}, notWant: []string{"Unknown source"}},
+			})
+		})
+	})
+}

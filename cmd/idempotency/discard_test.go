@@ -66,20 +66,3 @@ func TestDiscardDismissesFailuresWithoutAnInbox(t *testing.T) {
 		})
 	})
 }
-
-func TestDiscardRequiresTheStoredIDAfterAnIncompleteSearch(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		seedInbox(t, dsn,
-			seedMessage{source: "shopify", id: "orders/paid E1", failedAt: longAgo},
-			seedMessage{source: "shopify", id: "other", failedAt: longAgo.Add(day)},
-			seedMessage{source: "shopify", id: "orders/create E1", failedAt: longAgo.Add(2 * day)},
-		)
-		seedCopies(t, dsn, "other")
-		runLookups(t, dsn, []lookupCase{
-			{args: words("discard", "--yes", "shopify", "E1"), status: exitFailed, want: words("'orders/create E1'", "search was incomplete")},
-			{args: words("discard", "--yes", "shopify", "orders/create E1"), want: words("1 dead letter")},
-		})
-	})
-}

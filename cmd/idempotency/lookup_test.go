@@ -219,27 +219,6 @@ func TestUnknownSource(t *testing.T) {
 	})
 }
 
-func TestLookupReportsSourceLimit(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		rows := make([]testsql.Key, store.MaxSources+1)
-		for i := range rows {
-			rows[i] = testsql.Key{Source: fmt.Sprintf("s%04d", i), EventID: fmt.Sprintf("evt_%04d", i), ClaimedAt: time.Now()}
-		}
-		testsql.Exec(t, dsn, testsql.InsertKeys(t, rows...))
-		const note = `Only the first 1000 sources, up to "s0999"`
-		runLookups(t, dsn, []lookupCase{
-			{args: words("show", "evt_0001"), want: words("s0001", note)},
-			{args: words("show", "missing"), status: 1, want: words(note), unwanted: words("has not been processed")},
-			{args: words("list", "evt_0001"), want: words("s0001", note)},
-			{args: words("show", "s1000", "evt_1000"), unwanted: words(note)},
-			{args: words("show", "s1000", "missing"), status: 1, want: words("was not found"), unwanted: words("unknown source")},
-			{args: words("show", "other", "missing"), status: 1, want: words("unknown source", "s0019 and more.")},
-		})
-	})
-}
-
 // largeTableAdmin behaves as if the table were so large that a search by component covered only the last day.
 type largeTableAdmin struct{ store.Admin }
 

@@ -69,17 +69,6 @@ func seedInbox(t *testing.T, dsn string, messages ...seedMessage) {
 	}
 }
 
-// seedCopies copies an event's messages to 10,000 other IDs, which is triage.MaxScanned.
-func seedCopies(t *testing.T, dsn, id string) {
-	t.Helper()
-	const columns = "source, body_hash, run_at, running, attempts, pauses, received_at, safe_until, failed_at, last_error, header, body"
-	const digits = "(SELECT 0 AS n UNION SELECT 1 UNION SELECT 2 UNION SELECT 3 UNION SELECT 4 " +
-		"UNION SELECT 5 UNION SELECT 6 UNION SELECT 7 UNION SELECT 8 UNION SELECT 9)"
-	testsql.Exec(t, dsn, fmt.Sprintf(`INSERT INTO idempotency_keys_inbox (event_id, %[1]s)
-		SELECT a.n * 1000 + b.n * 100 + c.n * 10 + d.n, %[1]s
-		FROM idempotency_keys_inbox, %[2]s a, %[2]s b, %[2]s c, %[2]s d WHERE event_id = '%[3]s'`, columns, digits, id))
-}
-
 // seedEveryState stores an event of the source "shop" for each state but in flight. Its ID names the state.
 func seedEveryState(t *testing.T, dsn string) {
 	t.Helper()

@@ -1,3 +1,5 @@
+//go:build lint || exhaustive
+
 package docs
 
 import (

@@ -1,3 +1,5 @@
+//go:build lint || exhaustive
+
 // Package docs checks the documentation against the code, and the code against the conventions that no linter covers.
 // It contains only tests.
 // The checks have the build tag lint, except for those that run the manual's recipes, which have the tag exhaustive.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -96,51 +95,6 @@ func TestWithoutInboxTable(t *testing.T) {
 		a.exec("CREATE TABLE idempotency_keys_inbox (id integer)")
 		a.exec("DROP TABLE idempotency_keys_failures")
 		wantEqual(t, "the readable kinds", a.backlog().Tables.Kinds(), 0)
-	})
-}
-
-// Pages have each event once, in order, although a thousand of each kind have the same time.
-func TestListPagesThroughBothTables(t *testing.T) {
-	t.Parallel()
-	eachDatabase(t, func(t *testing.T, a *app) {
-		a.seedDeadLetters(2500)
-		a.seedFailures(1500)
-		for _, test := range []struct {
-			selection triage.Selection
-			want      int
-		}{
-			{triage.Selection{Kinds: everything}, 4000},
-			{triage.Selection{Kinds: triage.Failures}, 1500},
-			{triage.Selection{Kinds: everything, Source: "s1", ErrorContains: "ROR 1"}, 267},
-			{triage.Selection{Kinds: everything, Since: seedTime.Add(time.Second), Until: seedTime.Add(2 * time.Second)}, 1500},
-			{triage.Selection{Kinds: everything, IDContains: "100007"}, 20},
-			{triage.Selection{Kinds: everything, EventID: "f1000007"}, 1},
-			{triage.Selection{Kinds: everything, EventID: "f100000"}, 0},
-			{triage.Selection{Kinds: everything, ErrorContains: "%"}, 0},
-		} {
-			var listed []string
-			for page := (triage.Page{}); len(listed) == 0 || !page.Next.IsZero(); {
-				var err error
-				page, err = a.List(a.ctx, test.selection, page.Next, 1100)
-				requireNoError(t, err)
-				for _, event := range page.Events {
-					listed = append(listed, fmt.Sprint(event.FailedAt.Unix(), event.Key.Source, event.Key.EventID))
-				}
-				if len(page.Events) == 0 {
-					break
-				}
-			}
-			slices.Reverse(listed)
-			what := fmt.Sprintf("%+v", test.selection)
-			wantEqual(t, what+": whether the events are in order", slices.IsSorted(listed), true)
-			wantEqual(t, what+": the listed events", len(listed), test.want)
-			wantEqual(t, what+": the distinct events", len(slices.Compact(listed)), test.want)
-			wantEqual(t, what+": the counted events", a.count(test.selection).Total(), int64(test.want))
-		}
-
-		hours, err := a.CountByHour(a.ctx, everything, "s0", seedTime.Add(-time.Hour))
-		requireNoError(t, err)
-		wantEqual(t, "the counts by hour", hours, [24]int64{1: 834 + 500})
 	})
 }
 
@@ -269,45 +223,6 @@ func TestInterruptedRetryCanBeRepeated(t *testing.T) {
 		wantEqual(t, "whether the error is the cancellation", errors.Is(err, context.Canceled), true)
 		wantEqual(t, "the first batch", done, triage.Counts{Dead: store.MaxBatchSize})
 		a.wantRetry(selection, triage.RetryOptions{}, triage.Counts{Dead: 600 - store.MaxBatchSize})
-	})
-}
-
-func TestConcurrentOperatorsChangeEachMessageOnce(t *testing.T) {
-	t.Parallel()
-	eachDatabase(t, func(t *testing.T, a *app) {
-		const letters = 1500
-		a.seedDeadLetters(letters)
-		var retried, discarded atomic.Int64
-		var operators sync.WaitGroup
-		run := func(total *atomic.Int64, action func() (triage.Counts, error)) {
-			operators.Go(func() {
-				done, err := action()
-				wantEqual(t, "the error", err, nil)
-				total.Add(done.Total())
-			})
-		}
-		for _, source := range []string{"", "s1"} {
-			selection := triage.Selection{Kinds: everything, Source: source}
-			run(&retried, func() (triage.Counts, error) { return a.Retry(a.ctx, selection, triage.RetryOptions{}) })
-			run(&discarded, func() (triage.Counts, error) { return a.Discard(a.ctx, selection, nil) })
-		}
-		operators.Wait()
-
-		wantEqual(t, "the changed messages", retried.Load()+discarded.Load(), letters)
-		pending, err := a.ListPending(a.ctx, triage.Selection{}, letters)
-		requireNoError(t, err)
-		wantEqual(t, "the pending messages", int64(len(pending.Events)), retried.Load())
-	})
-}
-
-func TestRetryPagesThroughWaitingMessages(t *testing.T) {
-	t.Parallel()
-	eachDatabase(t, func(t *testing.T, a *app) {
-		a.seedDeadLetters(3300)
-		a.exec("UPDATE idempotency_keys_inbox SET run_at = '2100-01-01 00:00:00.000000'")
-		selection := triage.Selection{Kinds: everything}
-		wantEqual(t, "the count", a.count(selection).Counts, triage.Counts{Waiting: 3300})
-		a.wantRetry(selection, triage.RetryOptions{}, triage.Counts{Waiting: 3300})
 	})
 }
 

@@ -14,7 +14,6 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
@@ -33,7 +32,11 @@ type Database struct {
 // WithoutInbox returns a database that has no findings and no inbox table.
 func WithoutInbox(t testing.TB) Database {
 	t.Helper()
-	dsn := testdb.Of(t).DSN(t)
+	return open(t, testdb.Of(t).DSN(t))
+}
+
+func open(t testing.TB, dsn string) Database {
+	t.Helper()
 	if testdb.Of(t).Has(testdb.MySQL) { // Test servers do not flush, which is the finding "not-durable".
 		testsql.Exec(t, dsn, "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
 	}
@@ -43,9 +46,7 @@ func WithoutInbox(t testing.TB) Database {
 // New returns a database that has no findings and an empty inbox table.
 func New(t testing.TB) Database {
 	t.Helper()
-	d := WithoutInbox(t)
-	gormtest.MigrateInbox(t, d.DB)
-	return d
+	return open(t, testdb.Of(t).InboxDSN(t))
 }
 
 // Exec runs statements, separated by semicolons.

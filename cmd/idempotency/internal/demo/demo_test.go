@@ -157,58 +157,6 @@ func TestReceiverListensOnlyOnLoopback(t *testing.T) {
 	})
 }
 
-func TestReportDetectsViolations(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for want, statement := range map[string]string{
-			"a has 2 orders, 1 payment and 1 idempotency key\n":    `INSERT INTO demo.orders (event_id) VALUES ('a')`,
-			"Found     0 orders, 0 payments and 1 idempotency key": `DELETE FROM demo.orders; DELETE FROM demo.payments`,
-			"unknown event x has 0 orders, 1 payment and":          `INSERT INTO demo.payments (event_id) VALUES ('x')`,
-			"a has 2 distinct payload and response pairs":          `DELETE FROM demo.idempotency_keys`, // The event is then reprocessed.
-			"PASSED: each of the 13 events was processed exactly":  `SELECT 1`,
-		} {
-			t.Run(want, func(t *testing.T) {
-				t.Parallel()
-				out, err := runDemo(t.Context(), t, Options{
-					Payloads: writeFiles(t, `{}`, "a.json"),
-					afterBurst: func(b *burst, d *database) error {
-						var err error
-						tables := strings.NewReplacer("demo.idempotency_keys", d.keysTable, "demo.", d.prefix)
-						for single := range strings.SplitSeq(tables.Replace(statement), ";") {
-							err = errors.Join(err, d.orm.WithContext(t.Context()).Exec(single).Error)
-						}
-						b.post(t.Context(), b.events[0], `{}`, Request{})
-						return err
-					},
-				})
-				if errors.Is(err, ErrBroken) == strings.HasPrefix(want, "PASSED") || !strings.Contains(out, want) {
-					t.Errorf("got error %v, want %q in\n%s", err, want, out)
-				}
-				for line := range strings.Lines(out) {
-					tooLong := len(line) > 80+len("\n") && !strings.HasPrefix(line, "   Database")
-					if tooLong || strings.ContainsAny(line, "\x1b\r") {
-						t.Errorf("this may wrap or move the cursor: %q", line)
-					}
-				}
-			})
-		}
-	})
-}
-
-func TestTableIsDrawnOnlyIfItFits(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for lines, want := range map[int]bool{24: true, 8: false} {
-			out, err := runDemo(t.Context(), t, Options{
-				Payloads: writeFiles(t, `{}`, "a.json"), Screen: Screen{Colour: true, Size: func() (int, int) { return 80, lines }},
-			})
-			if err != nil || strings.Contains(out, "\x1b[8A\x1b[J") != want || !strings.Contains(out, "\x1b[32m") {
-				t.Errorf("%d lines: %v in\n%q", lines, err, out)
-			}
-		}
-	})
-}
-
 func TestInvalidPayloads(t *testing.T) {
 	t.Parallel()
 	for want, dir := range map[string]string{

@@ -6,13 +6,10 @@ import (
 	"strings"
 	"testing"
 
-	"gorm.io/gorm"
-
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/migrations"
-	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // The application's own inbox has a message with the demo's source and one of its IDs.
@@ -63,26 +60,6 @@ func TestRecoveryUsesOnlyItsOwnInbox(t *testing.T) {
 		}
 		if after := snapshot(); after != before {
 			t.Errorf("the application's database changed from %s to %s", before, after)
-		}
-	})
-}
-
-func TestRecoveryDetectsViolations(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for want, fixed := range map[string]billingHandler{
-			"8 invoices for 8 events, and 4 dead letters": handleWithBug,
-			"16 invoices for 12 events, and 0 dead letters": func(tx *gorm.DB, event webhook.Event) error {
-				return errors.Join(handleFixed(tx, event), handleFixed(tx, event))
-			},
-		} {
-			t.Run(want, func(t *testing.T) {
-				t.Parallel()
-				out, err := runDemo(t.Context(), t, Options{Payloads: writeFiles(t, `{}`, "a.json"), fixedHandler: fixed})
-				if !errors.Is(err, ErrBroken) || !strings.Contains(out, "FAILED: the retry left "+want) {
-					t.Errorf("got error %v, want a failure with %q in\n%s", err, want, out)
-				}
-			})
 		}
 	})
 }

@@ -1,0 +1,168 @@
+//go:build exhaustive
+
+package tests
+
+import (
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+// These tests migrate many times: with each tool, each option or each kind of damage.
+
+func TestEachTenantGetsItsOwnInbox(t *testing.T) {
+	t.Parallel()
+	for name, tool := range migrationTools {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			public := newInstallation(t)
+			requireNoError(t, public.library().up())
+			public.exec("CREATE SCHEMA tenant")
+			tenant := openInstallation(t, withParameter(public.dsn, "search_path", "tenant,public"))
+			perTenant := migrations.WithSchemaPerTenant()
+			requireNoError(t, migrations.Up(t.Context(), tenant.pool, perTenant))
+			assertMentions(t, migrations.Validate(t.Context(), tenant.pool, withInboxTable(perTenant)...), "does not exist")
+			assertMentions(t, migrations.Validate(t.Context(), tenant.pool, withInboxTable()...), "each other's messages")
+
+			requireNoError(t, tool(tenant).up(perTenant))
+			tenant.assertComplete(perTenant)
+			tenant.exec(insertInboxRow)
+			public.assertCount("tenant.idempotency_keys_inbox", 1)
+			public.assertCount("idempotency_keys_inbox", 0)
+		})
+	}
+}
+
+func TestValidateRejectsAnUnusableInbox(t *testing.T) {
+	t.Parallel()
+	const alter = "ALTER TABLE idempotency_keys_inbox "
+	const wrongKey = "it must have the primary key (event_id, source, body_hash)"
+	testdb.Each(t, func(t *testing.T) {
+		problems := perDatabase[map[string]string]{
+			postgres: map[string]string{
+				alter + "SET UNLOGGED":                                "it is unlogged",
+				alter + "DROP CONSTRAINT idempotency_keys_inbox_pkey": wrongKey,
+				alter + "ALTER run_at TYPE timestamp":                 "run_at is timestamp without time zone",
+				alter + "RENAME TO renamed; CREATE VIEW idempotency_keys_inbox AS SELECT * FROM renamed": "not a view",
+				"CREATE RULE lose AS ON INSERT TO idempotency_keys_inbox DO INSTEAD NOTHING":             "DROP RULE lose",
+			},
+			mysql: map[string]string{
+				alter + "MODIFY event_id VARBINARY(99) NOT NULL, ENGINE=MyISAM": "its engine is MyISAM",
+				alter + "MODIFY source VARCHAR(255) NOT NULL":                   "source is varchar(255): want varbinary(255)",
+				alter + "MODIFY body BLOB NOT NULL":                             "body is blob: want longblob",
+				alter + "DROP PRIMARY KEY":                                      wrongKey,
+				alter + "DROP INDEX due":                                        "run CREATE INDEX due ON",
+			},
+			sqlite: map[string]string{
+				alter + "RENAME TO renamed; CREATE VIEW idempotency_keys_inbox AS SELECT * FROM renamed": wrongKey,
+			},
+		}.of(t)
+		problems[alter+"DROP COLUMN header"] = "the column header is missing"
+		problems["CREATE UNIQUE INDEX one_per_event ON idempotency_keys_inbox (event_id, source)"] = wrongKey
+
+		i := newInstallation(t)
+		err := migrations.Validate(t.Context(), i.pool, migrations.WithInbox())
+		assertError(t, err, idempotency.ErrSchema)
+		assertMentions(t, err, "migrate up --inbox")
+		for change, want := range problems {
+			requireNoError(t, i.library().up())
+			i.exec(change)
+			err := migrations.Validate(t.Context(), i.pool, migrations.WithInbox())
+			assertError(t, err, idempotency.ErrSchema)
+			assertMentions(t, err, want)
+			assertMentions(t, i.library().up(), want)
+			assertNoError(t, migrations.Validate(t.Context(), i.pool))
+
+			if strings.Contains(change, "VIEW") {
+				i.exec("DROP VIEW idempotency_keys_inbox; DROP TABLE renamed")
+			}
+			i.exec("DROP TABLE IF EXISTS idempotency_keys_inbox")
+			assertMentions(t, i.library().up(), "drop idempotency_goose_version_inbox too")
+			i.exec("DROP TABLE idempotency_goose_version_inbox")
+		}
+	})
+}
+
+func TestInboxMigrationFollowsTheOptions(t *testing.T) {
+	t.Parallel()
+	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {
+		schema := perDatabase[string]{postgres: "app."}.of(t)
+		longest := schema + strings.Repeat("k", 48-len(schema))
+		i.exec(perDatabase[string]{postgres: "CREATE SCHEMA app"}.of(t))
+		opts := []migrations.Option{
+			migrations.WithTable(longest),
+			migrations.WithVersionTable("versions"),
+			migrations.WithPartitions(perDatabase[int]{postgres: 2}.of(t)),
+		}
+		requireNoError(t, tool.up(opts...))
+		i.assertComplete(opts...)
+		i.assertCount(longest+"_inbox", 0)
+		i.assertCount("idempotency_keys_inbox", -1)
+		i.assertCount("idempotency_goose_version_inbox", -1)
+
+		requireNoError(t, i.library().up(opts...))
+		i.assertCount(schema+"versions_inbox", 2)
+		assertMentions(t, i.library().up(migrations.WithVersionTable("idempotency_keys_inbox")), "all four names must differ")
+	})
+}
+
+func TestInboxMigrationLeavesAnApplicationsTableAlone(t *testing.T) {
+	t.Parallel()
+	const own = "CREATE TABLE idempotency_keys_inbox (source varchar(9), event_id varchar(9), run_at integer, received_at integer)"
+	const conflict = "idempotency_keys_inbox: rename it"
+	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {
+		i.exec(own)
+		assertMentions(t, tool.up(), conflict)
+		requireError(t, i.library().up(), idempotency.ErrSchema)
+		assertMentions(t, migrations.Validate(t.Context(), i.pool, migrations.WithInbox()), conflict)
+		if tool.down == nil {
+			return
+		}
+
+		i.exec("DROP TABLE idempotency_keys_inbox")
+		requireNoError(t, tool.up())
+		i.exec("DROP TABLE idempotency_keys_inbox; " + own)
+		assertMentions(t, tool.down(), conflict)
+		i.assertCount("idempotency_keys_inbox", 0)
+	})
+}
+
+func TestInboxMigrationRunsConcurrently(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newInstallation(t)
+		table := migrations.WithTable("fresh")
+		var runs sync.WaitGroup
+		for range 3 {
+			runs.Go(func() { assertNoError(t, i.library().up(table)) })
+			runs.Go(func() { assertNoError(t, migrations.Up(t.Context(), i.pool, table)) })
+		}
+		runs.Wait()
+		i.assertComplete(table)
+		i.assertCount("fresh_goose_versions_inbox", 2)
+	})
+}
+
+func TestSingleMigrationChangesNothingIfATableExists(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, table := range []string{"idempotency_keys", "idempotency_keys_failures", "idempotency_keys_inbox"} {
+			i := emptyInstallation(t)
+			i.exec("CREATE TABLE " + table + " (id INTEGER PRIMARY KEY)")
+			i.exec("INSERT INTO " + table + " VALUES (1)")
+			before := i.schema()
+
+			provider := i.exportNew(migrations.WithInbox())
+			_, err := provider.Up(t.Context())
+			assertMentions(t, err, "already exists")
+			_, err = provider.DownTo(t.Context(), 0)
+			requireNoError(t, err)
+			i.assertSchema(before)
+			i.assertCount(table, 1)
+		}
+	})
+}
