@@ -22,6 +22,7 @@ import (
 
 func TestToolsPassCorrectHandlers(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for name, deliver := range correctHandlers {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -39,6 +40,7 @@ func TestToolsPassCorrectHandlers(t *testing.T) {
 
 func TestToolsFindWrongHandlers(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for _, handler := range wrongHandlers {
 		for tool, want := range map[string]string{"Hammer": handler.wantHammer, "CrashPoints": handler.wantCrashPoints} {
 			t.Run(handler.name+"/"+tool, func(t *testing.T) {

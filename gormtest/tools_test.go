@@ -91,6 +91,7 @@ func startEmptyServer(t *testing.T) *httptest.Server {
 // Writes outside a handler's transaction and HTTP calls are reported once per source line, unless they are exempt.
 func TestRecorderFindsSideEffects(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	server := startEmptyServer(t)
 	call := func(r *Recorder) error {
 		response, err := (&http.Client{Transport: r.Transport(nil)}).Get(server.URL + "/send?token=secret")
@@ -146,6 +147,7 @@ func TestRecorderFindsSideEffects(t *testing.T) {
 // The handler also sends the same SQL correctly, inside its transaction. The failure must not blame that line.
 func TestFailureNamesTheOffendingLine(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	const insert = "INSERT INTO audits (text) VALUES ('paid')"
 	var wrongLine string
 	writeOutside := func(db *gorm.DB) (line string, err error) {

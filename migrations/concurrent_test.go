@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5/pgproto3"
 	"github.com/jackc/pgx/v5/stdlib"
 
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -22,6 +23,7 @@ import (
 // transaction-mode pooler, where a session-level lock would be useless.
 func TestConcurrentUp(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for _, mode := range []string{"read committed", "repeatable read", "serializable", "transaction pooler"} {
 		t.Run(mode, func(t *testing.T) {
 			t.Parallel()

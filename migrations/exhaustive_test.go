@@ -21,6 +21,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -29,6 +30,7 @@ import (
 // deliveries wait for the switch. Plans that were prepared before the switch refer to a table that no longer exists.
 func TestExactlyOnceDuringSwitchToPartitions(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	prepareSQL, switchSQL := partitioningScripts(t)
 	switchSQL = strings.Replace(switchSQL, "'3s'", "'60s'", 1)
 	for name, variant := range map[string]struct {
@@ -120,6 +122,7 @@ func openWithPlugin(t *testing.T, config *pgx.ConnConfig) *gorm.DB {
 // Deliveries continue during the build, a second goose run does not disturb it, and a rerun repairs an interrupted one.
 func TestGooseIndexesALargeTableConcurrently(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for _, partitions := range []int{0, 4} {
 		t.Run(fmt.Sprint(partitions, " partitions"), func(t *testing.T) {
 			t.Parallel()
@@ -200,6 +203,7 @@ func warnings(t *testing.T, pool *sql.DB) string {
 
 func TestEveryMethodCreatesATablePerTenant(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	const longName = "Tenant 3f2b8c1e-7a44-4d0b-9c55-0e1f2a3b4c5d" // WithTable accepts neither its length nor its characters.
 	for method, migrate := range migrationMethods {
 		t.Run(method, func(t *testing.T) {
@@ -225,6 +229,7 @@ func TestEveryMethodCreatesATablePerTenant(t *testing.T) {
 // Up rejects existing objects that it cannot turn into a correct table, and leaves them unchanged.
 func TestUpRejectsIncompatibleSchemas(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	const keys = `CREATE TABLE %s (LIKE made.keys INCLUDING DEFAULTS, PRIMARY KEY (source, event_id))`
 	for name, c := range map[string]struct {
 		before        []string
@@ -273,6 +278,7 @@ func TestUpRejectsIncompatibleSchemas(t *testing.T) {
 // Deliveries continue while a migration waits for a running handler.
 func TestDeliveriesContinueWhileUpWaits(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for name, versions := range map[string]string{
 		"a new migration":             "DELETE FROM idempotency_goose_version WHERE version_id >= 2",
 		"no versions":                 "DROP TABLE idempotency_goose_version",

@@ -11,12 +11,14 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // The whole protocol works on a partitioned table, even with prepared statements, whose plans cover all partitions.
 func TestConformanceOnPartitions(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	conformance.Run(t, conformance.Cell{
 		Dialector: postgres.Open,
 		Gorm:      gorm.Config{PrepareStmt: true},

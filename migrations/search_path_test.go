@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -147,6 +148,7 @@ func TestSchemaPerTenantAcceptsANameThatTheServerTruncates(t *testing.T) {
 // These methods cannot tell a new tenant from an existing installation, so they must neither fail nor stay silent.
 func TestGeneratedSQLThatHidesKeysIsReported(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for _, method := range []string{"Export", "SQL"} {
 		t.Run(method, func(t *testing.T) {
 			t.Parallel()

@@ -5,12 +5,14 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // Up migrates the key table whatever has happened to the version table. Down reports a version that it cannot roll back.
 func TestVersionTable(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	const versions = "SELECT version_id::text FROM idempotency_goose_version ORDER BY id"
 	for name, c := range map[string]struct {
 		tamper       string
@@ -51,6 +53,7 @@ func TestVersionTable(t *testing.T) {
 // The first version used a lower fill factor, to leave more room for responses. A value that an operator has set is kept.
 func TestUpRaisesTheOldFillFactor(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for partitions, c := range map[int]struct{ alter, want string }{
 		0: {
 			alter: "ALTER TABLE idempotency_keys SET (fillfactor = 65)",

@@ -105,6 +105,7 @@ func must(t *testing.T, err error) {
 // one without the library. describe_exec is excluded, because it requests a description before each batch.
 func TestDeliveryAddsNoRoundTrips(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for _, mode := range []pgx.QueryExecMode{
 		pgx.QueryExecModeCacheStatement, pgx.QueryExecModeCacheDescribe, pgx.QueryExecModeExec, pgx.QueryExecModeSimpleProtocol,
 	} {
@@ -167,6 +168,7 @@ func TestDeliveryAddsNoRoundTrips(t *testing.T) {
 // usable.
 func TestRejectedStatementRollsBack(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	inEachMode(t, func(t *testing.T, db *gorm.DB, _ *sql.DB) {
 		backend := func() (pid int) {
 			must(t, db.Raw("SELECT pg_backend_pid()").Scan(&pid).Error)
@@ -270,6 +272,7 @@ func TestNoStatementRunsAfterCommit(t *testing.T) {
 // delivery on that connection.
 func TestStaleConnectionIsReplaced(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for _, change := range []string{
 		"ALTER TABLE idempotency_keys ALTER response_status TYPE integer", "DEALLOCATE ALL", "the connection breaks",
 	} {
@@ -384,6 +387,7 @@ func TestPendingStatementsRunFirst(t *testing.T) {
 // A statement that is batched with a savepoint returns the same values as with pgx's database/sql driver.
 func TestBatchedRowsMatchPgx(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	inEachMode(t, func(t *testing.T, _ *gorm.DB, pool *sql.DB) {
 		pool.SetMaxOpenConns(2)
 		got := begin(t, pool)
@@ -432,6 +436,7 @@ func describeReturning(t *testing.T, tx *sql.Tx, value string) string {
 // yet, so that delivery fails as a whole. The next delivery succeeds.
 func TestFailedWriteRollsBackToSavepoint(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	inEachMode(t, func(t *testing.T, db *gorm.DB, _ *sql.DB) {
 		must(t, db.Exec(`ALTER TABLE orders ADD UNIQUE (event_id)`).Error)
 		must(t, db.Exec(`CREATE TABLE optional (event_id text)`).Error)

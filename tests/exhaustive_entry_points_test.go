@@ -22,6 +22,7 @@ import (
 
 func TestLockCycleFailsOneDelivery(t *testing.T) {
 	t.Parallel()
+	testdb.Require(t, testdb.RowLocks)
 	type transfer func(ctx context.Context, s *accountStore, from, to int, meet func()) error
 	for name, run := range map[string]transfer{
 		"one mutex at a time": func(ctx context.Context, s *accountStore, from, to int, meet func()) error {

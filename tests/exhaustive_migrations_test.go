@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -16,6 +17,7 @@ import (
 
 func TestEachTenantGetsItsOwnInbox(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for name, tool := range migrationTools {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -241,7 +241,7 @@ func TestLongWaitForAMutexIsLogged(t *testing.T) {
 		})
 		eventually(t, "the wait is logged with its line and its fix", func() bool {
 			return slices.ContainsFunc(logs.linesAt("error"), func(line string) bool {
-				return strings.Contains(line, "lock_cycle_test.go:") && strings.Contains(line, "lock the mutex before the delivery")
+				return strings.Contains(line, "exhaustive_timeouts_test.go:") && strings.Contains(line, "lock the mutex before the delivery")
 			})
 		})
 		mu.Unlock()

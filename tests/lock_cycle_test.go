@@ -54,6 +54,7 @@ func assertLockCycle(t *testing.T, err error) {
 
 func TestLockCycleIsRetriedLikeADeadlock(t *testing.T) {
 	t.Parallel()
+	testdb.Require(t, testdb.RowLocks)
 	for name, enter := range map[string]entryPoint{
 		"Handler": viaRetryingHandler,
 		"DoBatch": func(db *gorm.DB, id string, handler func(*gorm.DB) error) error {

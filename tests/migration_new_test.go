@@ -205,6 +205,7 @@ func TestExportNewContinuesAnExistingHistory(t *testing.T) {
 
 func TestSingleMigrationOnCitus(t *testing.T) {
 	t.Parallel()
+	testdb.Citus(t) // This skips the test if there is no cluster.
 	for name, opts := range map[string][]migrations.Option{
 		"default":           nil,
 		"schema per tenant": {migrations.WithSchemaPerTenant()},

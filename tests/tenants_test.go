@@ -19,6 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -127,6 +128,7 @@ func TestDatabasePerTenant(t *testing.T) {
 
 func TestSchemaPerTenant(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for name, preparePublic := range map[string]func(t *testing.T, db *gorm.DB){
 		"public has a table": func(t *testing.T, db *gorm.DB) { requireProcessed(t, db, "evt_1") },
 		"public is empty":    dropLibraryTables,

@@ -5,7 +5,7 @@
 //
 // A new database implements [Store] (store.go). That includes [Beginner] and [Tx] for deliveries (tx.go), [Dialect] for
 // the application's statements (dialect.go), [Sweep] for expiry (sweep.go), [Admin] for operators (admin.go) and
-// [FailureLog] (failure.go). Package storetest checks the contract. CONTRIBUTING.md lists the places where to register
+// [FailureLog] (failure.go). Package storetest checks the contract. docs/development/stores.md lists where to register
 // it.
 //
 // The package may import only GORM and package sqltext.

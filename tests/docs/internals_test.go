@@ -13,10 +13,11 @@ import (
 )
 
 var (
-	// internalsInGo matches go:linkname, package unsafe, and the reflection that reaches a field or its address.
-	// gormtest's fieldOf wraps that reflection.
+	// internalsInGo matches go:linkname, package unsafe, the call stack, and the reflection that reaches a field, an
+	// address or a type's package. gormtest's fieldOf wraps that reflection.
 	internalsInGo = regexp.MustCompile(`(?m)^//go:linkname .*|^(import)?\s+(\w+ )?"unsafe"|` +
-		`\.(FieldByName|FieldByNameFunc|FieldByIndex|FieldByIndexErr|UnsafePointer|UnsafeAddr)\(|\breflect\.(NewAt|VisibleFields)\(|\bfieldOf\(`)
+		`\.(FieldByName|FieldByNameFunc|FieldByIndex|FieldByIndexErr|UnsafePointer|UnsafeAddr|Pointer|PkgPath|MethodByName)\(|` +
+		`\bruntime\.(Callers?|CallersFrames|FuncForPC|Stack)\(|\breflect\.(NewAt|VisibleFields)\(|\bfieldOf\(`)
 
 	// unshippedDirectories have no code that an application links.
 	unshippedDirectories = []string{"tests", "bench", "examples", "internal/testrig", "internal/store/storetest"}
@@ -81,6 +82,7 @@ func TestInternalUsedBy(t *testing.T) {
 		"import (\n\t\"unsafe\"\n)":            true,
 		`import _ "unsafe" // For go:linkname`: true,
 		`value.FieldByName("done")`:            true,
+		"runtime.Callers(1, callers)":          true,
 		"value.UnsafePointer()":                true,
 		`// An "unsafe" method changes state.`: false,
 		"reflect.DeepEqual(a, b)":              false,

@@ -20,12 +20,14 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // GitHub never redelivers automatically, so transient database failures are retried while it waits.
 func TestTransientDatabaseFailuresAreRetried(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	for name, c := range map[string]struct {
 		fails       func(tx *gorm.DB) error
 		runs        int

@@ -16,6 +16,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -24,6 +25,7 @@ import (
 // each of 1,000 events once, and never redelivers.
 func TestStressEachSender(t *testing.T) {
 	t.Parallel()
+	testpg.Require(t)
 	const deliveries = 1000
 	for name, s := range senders {
 		t.Run(name, func(t *testing.T) {

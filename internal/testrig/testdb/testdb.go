@@ -53,6 +53,19 @@ const (
 // the test.
 func Each(t *testing.T, test func(t *testing.T), needs ...Capability) {
 	t.Helper()
+	for _, database := range Require(t, needs...) {
+		t.Run(database.Name, func(t *testing.T) {
+			t.Parallel()
+			database.require(t)
+			test(t)
+		})
+	}
+}
+
+// Require returns the selected databases that have all of needs, and skips the test if none is available. A test that
+// calls [Each] in its subtests should call Require first.
+func Require(t *testing.T, needs ...Capability) []Database {
+	t.Helper()
 	if IsContextOnly() && slices.Contains(needs, GoroutineFallback) {
 		t.Skip("the test relies on the goroutine fallback, which ContextOnly disables")
 	}
@@ -63,13 +76,7 @@ func Each(t *testing.T, test func(t *testing.T), needs ...Capability) {
 	if len(suitable) == 1 {
 		suitable[0].require(t) // A test would pass if its only subtest were skipped.
 	}
-	for _, database := range suitable {
-		t.Run(database.Name, func(t *testing.T) {
-			t.Parallel()
-			database.require(t)
-			test(t)
-		})
-	}
+	return suitable
 }
 
 // namesWith returns the names of the databases that have all of needs.

@@ -89,7 +89,7 @@ func TestMissingBinariesAreDownloaded(t *testing.T) {
 	var progress string
 	_, err := Start(t.Context(), Options{Tell: func(message string) { progress = message }})
 	if !errors.Is(err, ErrNoPrograms) || !strings.Contains(err.Error(), "404") || !strings.Contains(progress, "downloads") {
-		t.Errorf("got %v and progress %q, want ErrNoPrograms with a 404 and a download notice", err, progress)
+		t.Fatalf("got %v and progress %q, want ErrNoPrograms with a 404 and a download notice", err, progress)
 	}
 	if path := <-requests; !strings.Contains(path, "postgresql-18") {
 		t.Errorf("got a request for %s, want postgresql-18", path)
