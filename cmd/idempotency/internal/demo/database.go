@@ -176,8 +176,8 @@ func (d *database) openMySQL(ctx context.Context, dataSource string) error {
 
 	ctx, cancel := schemaContext(ctx)
 	defer cancel()
-	drop := "DROP TABLE IF EXISTS " + strings.Join(d.tables(), ", ")
-	if _, err := d.pool.ExecContext(ctx, drop); err != nil { // DROP is a separate privilege.
+	drop := "DROP TABLE IF EXISTS " + strings.Join(d.tables(), ", ") //nolint:gosec // The demo generates the names.
+	if _, err := d.pool.ExecContext(ctx, drop); err != nil {         // DROP is a separate privilege.
 		return fmt.Errorf("the demo needs permission to create and drop its tables: %w", err)
 	}
 	d.dropOnClose(drop)
