@@ -48,10 +48,15 @@ func downloadSupervisor(ctx context.Context, stallTimeout time.Duration) (string
 	source := filepath.Join(cache, embeddedModule+"@"+embeddedVersion)
 	goCommand := func(args ...string) download {
 		return download{
-			args:     append([]string{"go"}, args...),
-			env:      append(os.Environ(), "GOWORK=off"),
-			cache:    cache,
-			patterns: []string{"cache/download/" + embeddedModule, "cache/download/golang.org/toolchain", "golang.org/toolchain@*"},
+			args:  append([]string{"go"}, args...),
+			env:   append(os.Environ(), "GOWORK=off"),
+			cache: cache,
+			patterns: []string{
+				"cache/download/" + embeddedModule,
+				"cache/vcs/*/objects/pack", // With GOPROXY=direct, git fetches the module.
+				"cache/download/golang.org/toolchain",
+				"golang.org/toolchain@*",
+			},
 		}
 	}
 	if err := goCommand("mod", "download", embeddedModule+"@"+embeddedVersion).run(ctx, stallTimeout); err != nil {
