@@ -15,7 +15,7 @@ import (
 
 func TestStartHonorsContext(t *testing.T) {
 	silent := filepath.Join(t.TempDir(), "silent")
-	must(t, os.WriteFile(silent, []byte("#!/bin/sh\nexec cat\n"), 0o700))
+	must(t, os.WriteFile(silent, []byte("#!/bin/sh\nwhile read -r line; do :; done\n"), 0o700))
 	t.Setenv(supervisorEnv, silent)
 	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()

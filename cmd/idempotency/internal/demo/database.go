@@ -100,7 +100,7 @@ func whyNoServer(err error) string {
 	case errors.Is(err, pgserver.ErrUnsupported):
 		return "the demo cannot start PostgreSQL on this operating system."
 	case errors.Is(err, pgserver.ErrNoPrograms):
-		return "PostgreSQL is not installed, and failed to download or start."
+		return "PostgreSQL did not download or start. Install it, or use --dsn."
 	}
 	cause, _, _ := strings.Cut(err.Error(), "\n")
 	return "PostgreSQL could not be started (" + sanitize.Line(cause) + ")."
