@@ -62,7 +62,7 @@ var databases = map[string]Database{
 		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return mysql.New(mysql.Config{Conn: pool}) },
 		SerialKey:     "bigint AUTO_INCREMENT PRIMARY KEY",
 		ShortLockWait: "SET innodb_lock_wait_timeout = 1",
-		capabilities:  []Capability{MySQL, RowLocks, Server, IsolationLevels},
+		capabilities:  []Capability{MySQL, RowLocks, Server, IsolationLevels, SharedAdmin},
 	},
 	"sqlite": {
 		Name:          "sqlite",
@@ -72,7 +72,7 @@ var databases = map[string]Database{
 		PoolDialector: func(pool gorm.ConnPool) gorm.Dialector { return &sqlite.Dialector{Conn: pool} },
 		SerialKey:     "integer PRIMARY KEY",
 		ShortLockWait: "PRAGMA busy_timeout = 100",
-		capabilities:  []Capability{SQLite, DeferredConstraints},
+		capabilities:  []Capability{SQLite, DeferredConstraints, SharedAdmin},
 	},
 }
 

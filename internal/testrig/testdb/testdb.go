@@ -38,6 +38,8 @@ const (
 	LegacySchemas Capability = "legacy schemas"
 	// SweepSkipsReferencedKeys means that a sweep skips a key that a foreign key protects, instead of failing.
 	SweepSkipsReferencedKeys Capability = "sweep skips referenced keys"
+	// SharedAdmin means that the store uses the operator queries of package sqlbase.
+	SharedAdmin Capability = "shared operator queries"
 
 	// GoroutineFallback means that a statement can find its handler by its goroutine. Every database has it, but Each
 	// skips the test if Configure sets ContextOnly.
@@ -50,7 +52,7 @@ const (
 )
 
 // Each runs test as a parallel subtest on each selected database that has all of needs. If there is none, it skips
-// the test.
+// the rest of the test, so call it once and last.
 func Each(t *testing.T, test func(t *testing.T), needs ...Capability) {
 	t.Helper()
 	for _, database := range Require(t, needs...) {

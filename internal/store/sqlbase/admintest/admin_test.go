@@ -53,9 +53,7 @@ type adminFixture struct {
 // eachSharedStore runs a test on the databases that use this package.
 func eachSharedStore(t *testing.T, test func(f adminFixture)) {
 	t.Helper()
-	for _, database := range []testdb.Capability{testdb.MySQL, testdb.SQLite} {
-		testdb.Each(t, func(t *testing.T) { test(openAdmin(t, testdb.Of(t).DSN(t))) }, database)
-	}
+	testdb.Each(t, func(t *testing.T) { test(openAdmin(t, testdb.Of(t).DSN(t))) }, testdb.SharedAdmin)
 }
 
 func openAdmin(t *testing.T, dsn string) adminFixture {
