@@ -10,8 +10,8 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
@@ -220,23 +220,23 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	target, err := inspectionTarget(db)
+	target, err := triageOf(db)
 	if err != nil {
 		return nil, err
 	}
-	inspected, err := target.Inspect(ctx, config.Table)
+	inspected, err := target.Inspect(ctx)
 	if err != nil {
 		return nil, err
 	}
 	return newReport(config.Table, inspected), nil
 }
 
-//nolint:gochecknoinits // See inspection.DeprecatedReport.
+//nolint:gochecknoinits // See triage.DeprecatedReport.
 func init() {
-	inspection.DeprecatedReport = func(table string, inspected *inspection.Report) any { return newReport(table, inspected) }
+	triage.DeprecatedReport = func(table string, inspected *triage.Report) any { return newReport(table, inspected) }
 }
 
-func newReport(table string, inspected *inspection.Report) *Report {
+func newReport(table string, inspected *triage.Report) *Report {
 	health := inspected.Health
 	r := &Report{
 		Table:        table,
@@ -270,7 +270,7 @@ func newReport(table string, inspected *inspection.Report) *Report {
 			addWaiter(r, session)
 		}
 	}
-	if inbox := inspected.InboxTable; inbox.State == inspection.TableUnreadable {
+	if inbox := inspected.InboxTable; inbox.State == triage.TableUnreadable {
 		r.Skipped = append(r.Skipped, Skipped{
 			Check:  "inbox-table",
 			Reason: "Dead letters and a stalled inbox cannot be detected: " + inbox.Problem + ".",

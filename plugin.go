@@ -10,7 +10,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
@@ -214,14 +213,15 @@ func (d *DB) WithContext(ctx context.Context) *DB {
 // Unwrap returns the embedded *gorm.DB.
 func (d *DB) Unwrap() *gorm.DB { return d.DB }
 
-//nolint:gochecknoinits // See inspection.TargetOf.
-func init() { inspection.TargetOf = inspectionTarget }
+//nolint:gochecknoinits // See triage.Of.
+func init() { triage.Of = triageOf }
 
-// inspectionTarget returns the operator queries and the retention policy of the plugin that is registered on db.
-func inspectionTarget(db *gorm.DB) (inspection.Target, error) {
+// triageOf returns the operator queries of the plugin that is registered on db.
+func triageOf(db *gorm.DB) (triage.Triage, error) {
 	p, keys, err := storeOf(db)
 	if err != nil {
-		return inspection.Target{}, err
+		return triage.Triage{}, err
 	}
-	return inspection.Target{Admin: keys.Admin(db), Triage: triage.New(keys, db), Retention: p.retention}, nil
+	table, err := store.ParseTable(p.config.Table)
+	return triage.New(db, keys, table, p.retention), err
 }

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -82,7 +81,7 @@ type SourceBacklog struct {
 // "stalled-inbox".
 func (s SourceBacklog) Stalled() bool { return triage.SourceBacklog(s).Stalled() }
 
-func newBacklog(report *inspection.Report) Backlog {
+func newBacklog(report *triage.Report) Backlog {
 	backlog := Backlog{
 		FailuresTable: TableStatus{State: TableState(report.FailuresTable.State), Problem: report.FailuresTable.Problem},
 		InboxTable:    TableStatus{State: TableState(report.InboxTable.State), Problem: report.InboxTable.Problem},

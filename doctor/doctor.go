@@ -11,7 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // Severity is the urgency of a [Finding].
@@ -88,11 +88,11 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	target, err := inspection.TargetOf(db)
+	target, err := triage.Of(db)
 	if err != nil {
 		return nil, err
 	}
-	inspected, err := target.Inspect(ctx, config.Table)
+	inspected, err := target.Inspect(ctx)
 	if err != nil {
 		return nil, err
 	}

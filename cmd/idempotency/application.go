@@ -13,7 +13,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -105,12 +104,12 @@ func (a *application) openGORM(dialector gorm.Dialector, stderr io.Writer) (*gor
 	if err := db.Use(idempotency.New(a.config)); err != nil {
 		return nil, err
 	}
-	target, err := inspection.TargetOf(db)
+	target, err := triage.Of(db)
 	if err != nil {
 		return nil, err
 	}
 	a.admin = target.Admin
-	a.triage = target.Triage
+	a.triage = target
 	a.retention = target.Retention
 	return db, nil
 }

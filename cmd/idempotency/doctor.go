@@ -18,9 +18,9 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func newDoctor(stdout io.Writer) *cobra.Command {
@@ -99,15 +99,15 @@ func (a *application) diagnose(ctx context.Context, db *gorm.DB) (diagnosis, err
 	if err != nil {
 		return diagnosis{}, err
 	}
-	target, err := inspection.TargetOf(db)
+	target, err := triage.Of(db)
 	if err != nil {
 		return diagnosis{}, err
 	}
-	inspected, err := target.Inspect(ctx, config.Table)
+	inspected, err := target.Inspect(ctx)
 	if err != nil {
 		return diagnosis{}, err
 	}
-	d := diagnosis{Report: inspection.DeprecatedReport(config.Table, inspected).(*idempotency.Report)}
+	d := diagnosis{Report: triage.DeprecatedReport(config.Table, inspected).(*idempotency.Report)}
 	d.backlog.FailuresTable = publicStatus(inspected.FailuresTable)
 	d.backlog.InboxTable = publicStatus(inspected.InboxTable)
 	for _, source := range inspected.Sources {
@@ -117,7 +117,7 @@ func (a *application) diagnose(ctx context.Context, db *gorm.DB) (diagnosis, err
 	return d, nil
 }
 
-func publicStatus(status inspection.TableStatus) doctor.TableStatus {
+func publicStatus(status triage.TableStatus) doctor.TableStatus {
 	return doctor.TableStatus{State: doctor.TableState(status.State), Problem: status.Problem}
 }
 
@@ -201,7 +201,7 @@ func formatUnprocessed(sources []doctor.SourceBacklog) string {
 	}
 	if slices.ContainsFunc(sources, func(s doctor.SourceBacklog) bool { return s.Failures > 0 }) {
 		out.WriteString(`Failures do not affect the exit code, because providers usually retry them. ` +
-			`"idempotency list --failed" shows the reasons. If they remain, see ` + inspection.Runbook + "\n")
+			`"idempotency list --failed" shows the reasons. If they remain, see ` + triage.Runbook + "\n")
 	}
 	return out.String()
 }
@@ -216,18 +216,18 @@ func stalledFor(s doctor.SourceBacklog) time.Duration {
 func describeUnprocessed(s doctor.SourceBacklog) string {
 	var parts []string
 	if s.Dead > 0 {
-		parts = append(parts, fmt.Sprintf("%s (oldest %s)", quantity(s.Dead, "dead letter"), inspection.FormatAge(s.OldestDead)))
+		parts = append(parts, fmt.Sprintf("%s (oldest %s)", quantity(s.Dead, "dead letter"), triage.FormatAge(s.OldestDead)))
 	}
 	if s.Failures > 0 {
-		parts = append(parts, fmt.Sprintf("%s (oldest %s)", quantity(s.Failures, "unresolved failure"), inspection.FormatAge(s.OldestFailure)))
+		parts = append(parts, fmt.Sprintf("%s (oldest %s)", quantity(s.Failures, "unresolved failure"), triage.FormatAge(s.OldestFailure)))
 	}
 	if s.Pending > 0 {
-		details := "oldest " + inspection.FormatAge(s.OldestPending)
+		details := "oldest " + triage.FormatAge(s.OldestPending)
 		if s.Retrying > 0 {
 			details += ", " + humanize.Comma(s.Retrying) + " retrying"
 		}
 		if s.Stalled() {
-			details += ", stalled for " + inspection.FormatAge(s.Overdue)
+			details += ", stalled for " + triage.FormatAge(s.Overdue)
 		}
 		parts = append(parts, fmt.Sprintf("%s (%s)", quantity(s.Pending, "pending message"), details))
 	}

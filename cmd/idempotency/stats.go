@@ -16,9 +16,9 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func newStats() *cobra.Command {
@@ -133,7 +133,7 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 		case count == 0:
 			return "0\t-\t"
 		}
-		return humanize.Comma(count) + suffix + "\t" + inspection.FormatAge(oldest) + "\t"
+		return humanize.Comma(count) + suffix + "\t" + triage.FormatAge(oldest) + "\t"
 	}
 	switch {
 	case len(backlog.Sources) > 0:
@@ -172,7 +172,7 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 	}
 	if i := slices.IndexFunc(backlog.Sources, doctor.SourceBacklog.Stalled); i >= 0 {
 		stalled := backlog.Sources[i]
-		notes = append(notes, fmt.Sprintf("A message of source %q has been due for %s. %s", stalled.Source, inspection.FormatAge(stalled.Overdue), stalledAdvice))
+		notes = append(notes, fmt.Sprintf("A message of source %q has been due for %s. %s", stalled.Source, triage.FormatAge(stalled.Overdue), stalledAdvice))
 	}
 	printNotesApart(command, notes...)
 }

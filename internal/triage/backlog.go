@@ -70,7 +70,7 @@ func (t Triage) Backlog(ctx context.Context) (Backlog, error) {
 	}
 
 	now := time.Now()
-	failures, err := t.admin.CountFailures(ctx, now)
+	failures, err := t.Admin.CountFailures(ctx, now)
 	backlog.Tables.Failures = err
 	for _, counted := range failures {
 		source := sources[counted.Source]
@@ -119,7 +119,7 @@ func (t Triage) CountByHour(ctx context.Context, kinds Kinds, source string, fro
 	if kinds&Failures == 0 {
 		return counts, nil
 	}
-	failures, err := t.admin.CountFailures(ctx, from)
+	failures, err := t.Admin.CountFailures(ctx, from)
 	for _, counted := range failures {
 		isShown := counted.Hour >= 0 && counted.Hour < int64(len(counts))
 		if isShown && (source == "" || source == counted.Source) {

@@ -78,7 +78,7 @@ func (t Triage) Discard(ctx context.Context, selection Selection, progress func(
 	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: progress}
 	err = b.run(ctx, letters, func(batch []Event) (int64, error) { return t.inbox.Discard(ctx, t.pool, batchOf(batch)) })
 	if err == nil && selection.Kinds&Failures != 0 {
-		dismiss := func(batch []Event) (int64, error) { return t.admin.DeleteFailures(ctx, failuresOf(batch)) }
+		dismiss := func(batch []Event) (int64, error) { return t.Admin.DeleteFailures(ctx, failuresOf(batch)) }
 		err = b.run(ctx, t.failures(ctx, selection.upTo(selection.Counted.Failure), Cursor{}), dismiss)
 	}
 	return b.done, err

@@ -316,7 +316,7 @@ func (t Triage) failures(ctx context.Context, selection Selection, before Cursor
 	}
 	if selection.EventID != "" {
 		return inPages(Event{}, func(Event) ([]Event, error) {
-			found, err := failureEvents(t.admin.FindFailures(ctx, store.Key{Source: selection.Source, EventID: selection.EventID}))
+			found, err := failureEvents(t.Admin.FindFailures(ctx, store.Key{Source: selection.Source, EventID: selection.EventID}))
 			isExcluded := func(e Event) bool {
 				return !selection.includes(e.FailedAt) || !before.IsZero() && !e.Cursor().isBefore(before)
 			}
@@ -324,7 +324,7 @@ func (t Triage) failures(ctx context.Context, selection Selection, before Cursor
 		})
 	}
 	return inPages(before.event(), func(last Event) ([]Event, error) {
-		return failureEvents(t.admin.ListFailures(ctx, store.Filter{
+		return failureEvents(t.Admin.ListFailures(ctx, store.Filter{
 			Source:  selection.Source,
 			EventID: selection.IDContains,
 			Since:   selection.Since,

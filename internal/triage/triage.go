@@ -26,23 +26,37 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Triage works on the failures table and the inbox table that belong to one key table.
+// Triage works on one key table, and on the failures table and the inbox table that belong to it.
 type Triage struct {
+	Table store.Table
+	Admin store.Admin
+
+	// Retention is the plugin's policy, so that operators count expired keys in the same way as its sweeper.
+	Retention store.RetentionPolicy
+
 	keys  store.Store
-	admin store.Admin
 	inbox store.Inbox
 
 	// pool bypasses GORM's plugins, so that no action relies on what a replica has returned.
 	pool store.Executor
 }
 
-// New returns the Triage of a handle, which must not be in a transaction. It does no I/O.
-func New(keys store.Store, db *gorm.DB) Triage {
+// Of returns the Triage of the plugin that is registered on a handle, which must not be in a transaction. It fails where
+// idempotency.ConfigOf does, and does no I/O.
+//
+// It is a variable because the implementation needs the plugin's unexported fields. The root package sets it once, during
+// package initialization, so callers must import that package. Nothing else may assign it.
+var Of func(db *gorm.DB) (Triage, error)
+
+// New implements [Of].
+func New(db *gorm.DB, keys store.Store, table store.Table, retention store.RetentionPolicy) Triage {
 	return Triage{
-		keys:  keys,
-		admin: keys.Admin(db),
-		inbox: keys.Inbox(),
-		pool:  store.Executor{Conn: gormconn.ConnOf(db), Logger: logger.Discard},
+		Table:     table,
+		Admin:     keys.Admin(db),
+		Retention: retention,
+		keys:      keys,
+		inbox:     keys.Inbox(),
+		pool:      store.Executor{Conn: gormconn.ConnOf(db), Logger: logger.Discard},
 	}
 }
 
@@ -268,7 +282,7 @@ func (t Tables) Kinds() Kinds {
 // Tables finds out which tables exist and may be read. Any other problem, such as a lost connection, is its error.
 func (t Triage) Tables(ctx context.Context) (Tables, error) {
 	var tables Tables
-	_, tables.Failures = t.admin.ListFailures(ctx, store.Filter{})
+	_, tables.Failures = t.Admin.ListFailures(ctx, store.Filter{})
 	if tables.Failures != nil && !t.isUnavailable(tables.Failures) {
 		return Tables{}, tables.Failures
 	}

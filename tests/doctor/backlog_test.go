@@ -15,11 +15,11 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/inbox"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 const hour = time.Hour
@@ -245,7 +245,7 @@ func (a patientAdmin) Health(ctx context.Context, retention store.RetentionPolic
 func TestDeadlineDuringTheCountLeavesTheBacklogUnknown(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		target, err := inspection.TargetOf(backlogtest.New(t).DB)
+		target, err := triage.Of(backlogtest.New(t).DB)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -253,14 +253,14 @@ func TestDeadlineDuringTheCountLeavesTheBacklogUnknown(t *testing.T) {
 
 		expired, cancel := context.WithTimeout(t.Context(), 0)
 		defer cancel()
-		report, err := target.Inspect(expired, store.DefaultTable)
-		if err != nil || report.FailuresTable.State != inspection.TableUnreadable || report.InboxTable.State != inspection.TableUnreadable {
+		report, err := target.Inspect(expired)
+		if err != nil || report.FailuresTable.State != triage.TableUnreadable || report.InboxTable.State != triage.TableUnreadable {
 			t.Errorf("got %+v, %v; want two unreadable tables", report, err)
 		}
 
 		canceled, cancel := context.WithCancel(t.Context())
 		cancel()
-		if _, err := target.Inspect(canceled, store.DefaultTable); !errors.Is(err, context.Canceled) {
+		if _, err := target.Inspect(canceled); !errors.Is(err, context.Canceled) {
 			t.Errorf("got %v, want context.Canceled", err)
 		}
 	})

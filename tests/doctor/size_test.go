@@ -12,9 +12,9 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestInspectReportsTheSizeOfAnEmptyTable(t *testing.T) {
@@ -74,7 +74,7 @@ func reportedSize(t *testing.T, db *gorm.DB) int64 {
 // storedSize returns the size that "idempotency stats" prints.
 func storedSize(t *testing.T, db *gorm.DB) int64 {
 	t.Helper()
-	target, err := inspection.TargetOf(db)
+	target, err := triage.Of(db)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -101,7 +101,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "unreadable-inbox-looks-absent",
-		file:  "internal/inspection/backlog.go",
+		file:  "internal/triage/report.go",
 		old:   "case errors.Is(cause, store.ErrNoInbox):",
 		new:   "case cause != nil:",
 		pkg:   "tests/doctor",
@@ -109,7 +109,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "dead-letters-are-no-finding",
-		file:  "internal/inspection/backlog.go",
+		file:  "internal/triage/report.go",
 		old:   "if total == 0 {",
 		new:   "if total >= 0 {",
 		pkg:   "tests/doctor",
@@ -117,7 +117,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "backoff-counts-as-stalled",
-		file:  "internal/inspection/backlog.go",
+		file:  "internal/triage/report.go",
 		old:   "if source.Stalled() {",
 		new:   "if source.Pending > 0 {",
 		pkg:   "tests/doctor",

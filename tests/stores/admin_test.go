@@ -9,8 +9,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -75,7 +75,7 @@ func checkOperatorQueries(t *testing.T, db *gorm.DB) {
 	const source = "café"
 	const retention = 90 * 24 * time.Hour
 	ctx := t.Context()
-	target, err := inspection.TargetOf(db)
+	target, err := triage.Of(db)
 	requireNoError(t, err)
 	admin := target.Admin
 

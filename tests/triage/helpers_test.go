@@ -15,7 +15,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/parallel"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -79,9 +78,9 @@ func openApp(t testing.TB, dialector gorm.Dialector) *app {
 	requireNoError(t, db.Use(idempotency.New(idempotency.Config{StoreErrorText: true})))
 	in, err := inbox.New(db, inbox.Config{Backoff: func(int) time.Duration { return time.Hour }})
 	requireNoError(t, err)
-	target, err := inspection.TargetOf(db)
+	target, err := triage.Of(db)
 	requireNoError(t, err)
-	return &app{Triage: target.Triage, t: t, ctx: t.Context(), db: db, inbox: in}
+	return &app{Triage: target, t: t, ctx: t.Context(), db: db, inbox: in}
 }
 
 func (a *app) exec(query string) {

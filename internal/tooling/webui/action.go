@@ -10,7 +10,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -118,14 +117,14 @@ func (h handler) parseAction(r *http.Request) (actionRequest, error) {
 }
 
 func (h handler) run(ctx context.Context, request actionRequest) (triage.Counts, error) {
-	target, err := inspection.TargetOf(h.db)
+	target, err := triage.Of(h.db)
 	if err != nil {
 		return triage.Counts{}, err
 	}
 	if request.action == retryAction {
-		return target.Triage.Retry(ctx, request.Selection, triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate})
+		return target.Retry(ctx, request.Selection, triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate})
 	}
-	return target.Triage.Discard(ctx, request.Selection, nil)
+	return target.Discard(ctx, request.Selection, nil)
 }
 
 // String describes the request for the log, on one line. It omits the error filter's text and the payload's hash.

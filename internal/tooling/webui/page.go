@@ -12,7 +12,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/inspection"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -134,12 +133,12 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 	if err != nil {
 		return err
 	}
-	target, err := inspection.TargetOf(p.db)
+	target, err := triage.Of(p.db)
 	if err != nil {
 		return err
 	}
 	p.admin = target.Admin
-	p.triage = target.Triage
+	p.triage = target
 	p.HidesInFlight = !p.admin.DetectsHolders()
 	p.Table = config.Table
 	p.ID = sanitize.Trim(parameter(query, "id"))

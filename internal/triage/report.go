@@ -1,4 +1,4 @@
-package inspection
+package triage
 
 import (
 	"cmp"
@@ -9,24 +9,23 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // Runbook is the procedure for events that no provider will redeliver.
 const Runbook = "https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#the-provider-has-given-up"
 
-// Report is the result of [Target.Inspect].
+// Report is the result of [Triage.Inspect].
 type Report struct {
 	// Health has the findings about the keys, followed by those about the backlog.
 	Health *store.HealthReport
 
 	FailuresTable TableStatus
 	InboxTable    TableStatus
-	Sources       []triage.SourceBacklog
+	Sources       []SourceBacklog
 }
 
 // DeprecatedReport converts a report to an *idempotency.Report, whose JSON the CLI prints along with the backlog of the
-// same inspection. The root package sets it, like [TargetOf].
+// same inspection. The root package sets it, like [Of].
 var DeprecatedReport func(table string, report *Report) any
 
 // TableState tells whether the figures of a table are known. Package doctor documents the values for users.
@@ -45,32 +44,28 @@ type TableStatus struct {
 	Problem string
 }
 
-// Inspect runs the health checks of the keys, and counts the events that have not been processed. table is Config.Table.
+// Inspect runs the health checks of the keys, and counts the events that have not been processed.
 //
 // A backlog that cannot be counted is reported as unreadable, even if the cause is the deadline of ctx. An error would
 // hide the findings about the keys, and would fail the monitoring jobs of roles that may read only the keys.
-func (t Target) Inspect(ctx context.Context, table string) (*Report, error) {
-	keys, err := store.ParseTable(table)
+func (t Triage) Inspect(ctx context.Context) (*Report, error) {
+	health, err := t.Admin.Health(ctx, t.Retention)
 	if err != nil {
-		return nil, err
+		return nil, fmt.Errorf("inspect the idempotency keys table: %w", err)
 	}
-	health, err := t.Health(ctx)
-	if err != nil {
-		return nil, err
-	}
-	backlog, err := t.Triage.Backlog(ctx)
+	backlog, err := t.Backlog(ctx)
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return nil, fmt.Errorf("count the unprocessed events: %w", ctx.Err())
 	}
 	if err != nil {
-		backlog = triage.Backlog{Tables: triage.Tables{Failures: err, Inbox: err}}
+		backlog = Backlog{Tables: Tables{Failures: err, Inbox: err}}
 	}
 	checkDeadLetters(health, backlog.Sources)
 	checkStalledInbox(health, backlog.Sources)
 	return &Report{
 		Health:        health,
-		FailuresTable: failuresStatus(keys.Failures(), backlog.Tables.Failures, health),
-		InboxTable:    inboxStatus(keys.Inbox(), backlog.Tables.Inbox),
+		FailuresTable: failuresStatus(t.Table.Failures(), backlog.Tables.Failures, health),
+		InboxTable:    inboxStatus(t.Table.Inbox(), backlog.Tables.Inbox),
 		Sources:       backlog.Sources,
 	}, nil
 }
@@ -101,7 +96,7 @@ func unreadablef(format string, args ...any) TableStatus {
 	return TableStatus{State: TableUnreadable, Problem: fmt.Sprintf(format, args...)}
 }
 
-func checkDeadLetters(health *store.HealthReport, sources []triage.SourceBacklog) {
+func checkDeadLetters(health *store.HealthReport, sources []SourceBacklog) {
 	var total int64
 	var oldest time.Duration
 	for _, source := range sources {
@@ -111,7 +106,7 @@ func checkDeadLetters(health *store.HealthReport, sources []triage.SourceBacklog
 	if total == 0 {
 		return
 	}
-	worst := slices.MaxFunc(sources, func(a, b triage.SourceBacklog) int { return cmp.Compare(a.Dead, b.Dead) })
+	worst := slices.MaxFunc(sources, func(a, b SourceBacklog) int { return cmp.Compare(a.Dead, b.Dead) })
 	health.Add(store.Finding{
 		Check:    "dead-letters",
 		Severity: store.Warning,
@@ -123,8 +118,8 @@ func checkDeadLetters(health *store.HealthReport, sources []triage.SourceBacklog
 	})
 }
 
-func checkStalledInbox(health *store.HealthReport, sources []triage.SourceBacklog) {
-	var stalled []triage.SourceBacklog
+func checkStalledInbox(health *store.HealthReport, sources []SourceBacklog) {
+	var stalled []SourceBacklog
 	var pending int64
 	for _, source := range sources {
 		if source.Stalled() {
@@ -135,7 +130,7 @@ func checkStalledInbox(health *store.HealthReport, sources []triage.SourceBacklo
 	if len(stalled) == 0 {
 		return
 	}
-	worst := slices.MaxFunc(stalled, func(a, b triage.SourceBacklog) int { return cmp.Compare(a.Overdue, b.Overdue) })
+	worst := slices.MaxFunc(stalled, func(a, b SourceBacklog) int { return cmp.Compare(a.Overdue, b.Overdue) })
 	health.Add(store.Finding{
 		Check:    "stalled-inbox",
 		Severity: store.Warning,
@@ -148,8 +143,8 @@ func checkStalledInbox(health *store.HealthReport, sources []triage.SourceBacklo
 }
 
 // formatTotal formats a sum of the counts of sources.
-func formatTotal(total int64, sources []triage.SourceBacklog) string {
-	if slices.ContainsFunc(sources, func(s triage.SourceBacklog) bool { return s.Capped }) {
+func formatTotal(total int64, sources []SourceBacklog) string {
+	if slices.ContainsFunc(sources, func(s SourceBacklog) bool { return s.Capped }) {
 		return "at least " + store.WithCommas(total)
 	}
 	return store.WithCommas(total)
