@@ -237,7 +237,7 @@ func init() {
 }
 
 func newReport(table string, inspected *triage.Report) *Report {
-	health := inspected.Health
+	health := inspected.HealthReport
 	r := &Report{
 		Table:        table,
 		Findings:     []Finding{},
@@ -270,10 +270,10 @@ func newReport(table string, inspected *triage.Report) *Report {
 			addWaiter(r, session)
 		}
 	}
-	if inbox := inspected.InboxTable; inbox.State == triage.TableUnreadable {
+	if tables := inspected.Backlog.Tables; tables.HidesMessages() {
 		r.Skipped = append(r.Skipped, Skipped{
 			Check:  "inbox-table",
-			Reason: "Dead letters and a stalled inbox cannot be detected: " + inbox.Problem + ".",
+			Reason: "Dead letters and a stalled inbox cannot be detected: " + tables.Inbox.Error() + ".",
 		})
 	}
 	return r

@@ -81,13 +81,13 @@ type SourceBacklog struct {
 // "stalled-inbox".
 func (s SourceBacklog) Stalled() bool { return triage.SourceBacklog(s).Stalled() }
 
-func newBacklog(report *triage.Report) Backlog {
-	backlog := Backlog{
-		FailuresTable: TableStatus{State: TableState(report.FailuresTable.State), Problem: report.FailuresTable.Problem},
-		InboxTable:    TableStatus{State: TableState(report.InboxTable.State), Problem: report.InboxTable.Problem},
-		Sources:       []SourceBacklog{},
+func newBacklog(counted triage.Backlog) Backlog {
+	status := func(cause error) TableStatus {
+		state, problem := triage.TableStatus(cause)
+		return TableStatus{State: TableState(state), Problem: problem}
 	}
-	for _, source := range report.Sources {
+	backlog := Backlog{FailuresTable: status(counted.Tables.Failures), InboxTable: status(counted.Tables.Inbox), Sources: []SourceBacklog{}}
+	for _, source := range counted.Sources {
 		backlog.Sources = append(backlog.Sources, SourceBacklog(source))
 	}
 	return backlog

@@ -62,8 +62,8 @@ type Report struct {
 	// SQLite it is estimated from 1,000 rows. It is zero if the size is unknown, such as with a "schema" finding.
 	Bytes int64 `json:"bytes"`
 
-	// Backlog counts the events that have not been processed. Dead letters and a stalled inbox are also findings.
-	// Failures are not, because a provider's retries usually resolve them.
+	// Backlog counts the events that have not been processed. Dead letters, a stalled inbox and a message that is still
+	// failing after an hour are also findings. Failures are not, because a provider's retries usually resolve them.
 	Backlog Backlog `json:"backlog"`
 }
 
@@ -96,7 +96,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
-	health := inspected.Health
+	health := inspected.HealthReport
 	report := &Report{
 		Table:    config.Table,
 		Cluster:  string(health.Cluster),
@@ -104,7 +104,7 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 		Keys:     health.Keys,
 		Overdue:  health.Overdue,
 		Bytes:    health.Storage.TableBytes + health.Storage.IndexBytes,
-		Backlog:  newBacklog(inspected),
+		Backlog:  newBacklog(inspected.Backlog),
 	}
 	for _, f := range health.Findings {
 		report.Findings = append(report.Findings, Finding{Check: f.Check, Severity: Severity(f.Severity), Message: f.Message, Remedy: f.Remedy})

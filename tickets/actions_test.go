@@ -157,7 +157,7 @@ func TestMalformedFilterIsRejected(t *testing.T) {
 		for _, query := range []string{
 			"confirm=discard", "confirm=&dead", "confirm=discard&pending", "confirm=retry&failed", "confirm=discard&dead&pending",
 			"confirm=discard&dead&sorce=github", "confirm=discard&dead&source=%00", "confirm=discard&dead&source=&source=github",
-			"confirm=discard&dead&event=sh-1", "confirm=discard&dead&source=shopify&event=", "confirm=retry&pending&since=2026-01-01",
+			"confirm=discard&dead&event=sh-1", "confirm=discard&dead&source=shopify&event=", "confirm=retry&pending&since=soon",
 			"confirm=discard&dead&source=shopify&event=sh-1&message=", "confirm=discard&dead&source=shopify&event=sh-1&message=" + strings.Repeat("0", 64),
 		} {
 			wantStatus(t, h, "/?"+query, http.StatusBadRequest, "Cannot load events")

@@ -45,7 +45,7 @@ func TestListsAreGroupedAndFiltered(t *testing.T) {
 			{target: link(t, h, "/?dead", "Count", "no customer"), want: []string{">2 dead letters<", "sh-2", "Show all errors"}, notWant: []string{"sh-1"}},
 			{target: "/?dead&error=nothing", want: []string{"No dead letters match"}},
 			{target: "/?dead&source=GitHub", want: []string{"Unknown source", "Did you mean"}},
-			{target: "/?pending", want: []string{">1 pending message<", "1 waiting", "sh-waiting", "gateway timeout"}, notWant: []string{"sh-1"}},
+			{target: "/?pending", want: []string{">1 pending message<", "1 failing", "sh-waiting", "gateway timeout"}, notWant: []string{"sh-1"}},
 			{target: "/?failed", want: []string{">3 unresolved failures<", `"count">2<`, `"count">1<`}, notWant: []string{"sh-1"}},
 			{target: "/?failed&error=DECLINED", want: []string{">2 unresolved failures<"}, notWant: []string{"evt_3"}},
 			{target: "/?failed&until=2026-02-01", want: []string{">1 unresolved failure<", "evt_3"}},

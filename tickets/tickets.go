@@ -7,7 +7,7 @@
 // error, and which transaction is processing it. The overview has charts of processed and failed events per hour, the
 // failures, pending messages and dead letters of each source, and the findings of [doctor.Inspect]. Times are in UTC.
 //
-// [Handler] is read-only. [NewHandler] can also show payloads, and retry or discard events.
+// [Handler] is read-only. [NewHandler] can also show payloads, and retry, cancel or discard events.
 //
 // The package imports doctor and GORM, but no database driver.
 package tickets
@@ -32,7 +32,7 @@ func Handler(db *gorm.DB) http.Handler { return NewHandler(db, Options{}) }
 
 // Options enables the parts of the web UI that [Handler] omits. Each applies to everyone who can reach the handler.
 type Options struct {
-	// AllowActions lets users retry and discard messages and dismiss failures, after a confirmation. Actions are POST
+	// AllowActions lets users retry, cancel and discard messages and dismiss failures, after a confirmation. Actions are POST
 	// requests, which [http.CrossOriginProtection] guards. Each is logged to db's logger as a warning, with its selection,
 	// its counts and the remote address.
 	AllowActions bool

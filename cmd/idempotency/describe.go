@@ -101,7 +101,7 @@ type inboxMessage struct {
 }
 
 func describeMessage(event triage.Event) inboxMessage {
-	m := inboxMessage{State: event.State, ReceivedAt: event.FirstAt.UTC(), Attempts: event.Attempts, Running: event.Running, NeedsForce: event.Expired}
+	m := inboxMessage{State: event.State, ReceivedAt: event.FirstAt.UTC(), Attempts: event.Attempts, Running: event.IsRunning(), NeedsForce: event.Expired}
 	if !event.FailedAt.IsZero() {
 		m.FailedAt = utc(event.FailedAt)
 		m.LastError = &event.Error
@@ -125,21 +125,21 @@ type storedResponse struct {
 	Raw    []byte          `json:"raw"`  // the body, encoded as base64
 }
 
-func (a *application) describe(event eventRecord) *description {
-	d := &description{Source: event.key.Source, EventID: event.key.EventID, State: event.state()}
-	for _, unresolved := range event.unresolved() {
+func (a *application) describe(event triage.Record) *description {
+	d := &description{Source: event.Key.Source, EventID: event.Key.EventID, State: event.State()}
+	for _, unresolved := range event.Unresolved() {
 		f := describeFailure(unresolved)
 		if f != nil && (d.Failure == nil || f.LastAt.After(d.Failure.LastAt)) {
 			d.Failure = f
 		}
 	}
-	for _, message := range event.messages {
+	for _, message := range event.Messages {
 		d.Messages = append(d.Messages, describeMessage(message))
 	}
-	if event.holder != nil {
-		d.Holder = describeHolder(event.holder)
+	if event.Holder != nil {
+		d.Holder = describeHolder(event.Holder)
 	}
-	key := event.row
+	key := event.Row
 	if key == nil {
 		return d
 	}
@@ -150,14 +150,14 @@ func (a *application) describe(event eventRecord) *description {
 	if key.ExpiresAt != nil {
 		d.SweptAfter = utc(*key.ExpiresAt)
 	}
-	retention := a.retentionOf(key.Source)
+	retention := a.retentionOf(event.Key.Source)
 	if retention > 0 {
 		expiry := key.ClaimedAt.Add(retention)
 		if d.SweptAfter == nil || expiry.After(*d.SweptAfter) {
 			d.SweptAfter = utc(expiry)
 		}
 	}
-	d.Digest = describeDigest(key.PayloadDigest)
+	d.Digest = describeDigest(key.Digest)
 	d.Response = describeResponse(key)
 	return d
 }
@@ -175,15 +175,15 @@ func describeDigest(stored []byte) *digest {
 }
 
 // describeResponse returns the key's stored response, or nil if it has none.
-func describeResponse(key *idempotency.IdempotencyKey) *storedResponse {
-	if key.ResponseStatus == nil {
+func describeResponse(key *store.Record) *storedResponse {
+	if key.Status == nil {
 		return nil
 	}
-	r := &storedResponse{Status: *key.ResponseStatus, Header: key.ResponseHeader, Bytes: len(key.ResponseRaw), Raw: key.ResponseRaw}
+	r := &storedResponse{Status: *key.Status, Header: key.Header, Bytes: len(key.Body), Raw: key.Body}
 	if r.Header == nil {
 		r.Header = json.RawMessage(`{"Content-Type":["application/json"]}`)
 	}
-	r.JSON = bodyAsJSON(key.ResponseRaw)
+	r.JSON = bodyAsJSON(key.Body)
 	return r
 }
 

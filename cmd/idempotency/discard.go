@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"strings"
@@ -11,17 +10,17 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-const discardHelp = `Delete dead letters and dismiss failures that need no processing, for example
+var discardHelp = `Delete dead letters and dismiss failures that need no processing, for example
 because you have settled their events by hand.
 
 A dead letter's payload is deleted permanently. No idempotency key is stored, so
-a later delivery of the event is processed. Pending messages are never deleted.
+a later delivery of the event is processed. Pending messages are never deleted:
+to stop them, use "idempotency cancel".
 
-` + selectionHelp + `
+` + selectionHelp(lastFailure) + `
 
 The exit status is 1 if nothing matches.`
 
@@ -29,7 +28,7 @@ The exit status is 1 if nothing matches.`
 type discardCommand struct{ selector }
 
 func newDiscard(stdout io.Writer) *cobra.Command {
-	d := &discardCommand{selector: selector{columns: terminalWidth(stdout)}}
+	d := &discardCommand{selector: selector{clock: lastFailure, columns: terminalWidth(stdout)}}
 	command := &cobra.Command{
 		Use:        "discard [[SOURCE] ID]",
 		SuggestFor: []string{"dismiss", "purge", "resolve"},
@@ -54,7 +53,7 @@ func (d *discardCommand) run(command *cobra.Command, args []string, db *gorm.DB)
 	if err != nil {
 		return err
 	}
-	matches, err := d.count(command, t, triage.DeadLetters|triage.Failures)
+	matches, err := d.count(command, t, triage.Discardable)
 	if err != nil {
 		return err
 	}
@@ -75,11 +74,9 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 	if matches.Total() == 0 {
 		return triage.Counts{}, d.nothingToDiscard(command.Context(), t)
 	}
-	d.printMatches(command, matches)
+	d.printMatches(command, matches, describeCounts(matches.Counts))
 	if d.dryRun {
-		if !d.json {
-			fmt.Fprintf(command.OutOrStdout(), "This would discard %s. Nothing was changed.\n", describeCounts(matches.Counts))
-		}
+		d.printResultf(command, "This would discard %s. Nothing was changed.", describeCounts(matches.Counts))
 		return triage.Counts{}, nil
 	}
 	if err := d.confirmChange(command, discardConsequence(matches.Counts)); err != nil {
@@ -88,12 +85,12 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 
 	done, err := d.discard(command, matches)
 	if err != nil {
-		return done, stoppedEarly(err, "discarded", done)
+		return done, stoppedEarly(err, done.Total(), "discarded at least "+describeCounts(done))
 	}
-	if !d.json {
-		fmt.Fprintf(command.OutOrStdout(), "Discarded %s.\n", describeCounts(done))
+	d.printResultf(command, "Discarded %s.", describeCounts(done))
+	if unchanged := matches.Total() - done.Total(); unchanged > 0 {
+		printNotes(command, "Skipped "+quantity(unchanged, "event")+" that changed after the count, for example because of a redelivery or another operator.")
 	}
-	printNotes(command, changedMeanwhileNote(matches.Total(), done.Total()))
 	return done, nil
 }
 
@@ -133,15 +130,15 @@ func (d *discardCommand) unreadableTableNotes(ctx context.Context) []string {
 // nothingToDiscard returns the reason why a target has no matches.
 func (d *discardCommand) nothingToDiscard(ctx context.Context, t target) error {
 	switch {
-	case t.event != nil && len(t.event.messages) > 0:
+	case t.event != nil && len(t.event.Messages) > 0:
 		return fmt.Errorf("nothing was changed, because %v is pending: the application's workers will process it. "+
-			"It can be discarded only if it becomes a dead letter. To drop it earlier, have its handler return idempotency.ErrSkip", t.event.key)
-	case t.event != nil && t.event.isCommitted():
+			`It can be discarded only if it becomes a dead letter. To make it one now, run "idempotency cancel"`, t.event.Key)
+	case t.event != nil && t.event.IsCommitted():
 		return fmt.Errorf("nothing was changed, because %v has already been processed: it %s, and has no failure or dead letter",
-			t.event.key, t.event.outcome())
+			t.event.Key, describeOutcome(*t.event))
 	case t.event != nil:
-		return fmt.Errorf("nothing was changed, because %v %s", t.event.key, t.event.outcome())
-	case errors.Is(t.tables.Inbox, store.ErrNoInbox):
+		return fmt.Errorf("nothing was changed, because %v %s", t.event.Key, describeOutcome(*t.event))
+	case t.tables.LacksInbox():
 		noFailures := d.emptySelection(ctx, "failures")
 		return fmt.Errorf("%w. There are no dead letters, because the inbox table %s does not exist", noFailures, d.table.Inbox())
 	case t.tables.Inbox != nil:
@@ -149,7 +146,7 @@ func (d *discardCommand) nothingToDiscard(ctx context.Context, t target) error {
 	case t.tables.Failures != nil:
 		return d.emptySelection(ctx, "dead letters")
 	}
-	return d.emptySelection(ctx, "dead letters or failures")
+	return fmt.Errorf(`%w. To stop pending messages, run "idempotency cancel"`, d.emptySelection(ctx, "dead letters or failures"))
 }
 
 // discardResult is the JSON output of discard.

@@ -32,8 +32,9 @@ func newDoctor(stdout io.Writer) *cobra.Command {
 for each problem. The exit code is 2 if there are any findings.
 
 It also counts each source's unresolved failures, pending messages and dead
-letters. Dead letters are a finding, and so is a message that has waited five
-minutes for a worker. Failures are not, because providers usually retry them.
+letters. Dead letters are a finding, and so is a message that is still failing
+after an hour, or has waited five minutes for a worker. Failures outside the
+inbox are not, because providers usually retry them.
 
 This reads a small sample of the keys and writes nothing, so it is safe to run
 every minute. It reports expired keys only after a day, to allow for a nightly
@@ -78,7 +79,7 @@ code. Early deletion can be detected only on PostgreSQL.`,
 type diagnosis struct {
 	*idempotency.Report
 
-	backlog doctor.Backlog
+	inspected *triage.Report
 }
 
 // MarshalJSON adds the backlog to the fields of the report.
@@ -87,7 +88,7 @@ func (d diagnosis) MarshalJSON() ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	backlog, err := json.Marshal(d.backlog)
+	backlog, err := json.Marshal(backlogJSON(d.inspected.Backlog))
 	if err != nil {
 		return nil, err
 	}
@@ -95,71 +96,60 @@ func (d diagnosis) MarshalJSON() ([]byte, error) {
 }
 
 func (a *application) diagnose(ctx context.Context, db *gorm.DB) (diagnosis, error) {
-	config, err := idempotency.ConfigOf(db)
+	report, err := a.triage.Inspect(ctx)
 	if err != nil {
 		return diagnosis{}, err
 	}
-	target, err := triage.Of(db)
-	if err != nil {
-		return diagnosis{}, err
+	if a.config.Retention == unknownRetention {
+		report.IgnoreRetention()
 	}
-	inspected, err := target.Inspect(ctx)
-	if err != nil {
-		return diagnosis{}, err
-	}
-	d := diagnosis{Report: triage.DeprecatedReport(config.Table, inspected).(*idempotency.Report)}
-	d.backlog.FailuresTable = publicStatus(inspected.FailuresTable)
-	d.backlog.InboxTable = publicStatus(inspected.InboxTable)
-	for _, source := range inspected.Sources {
-		d.backlog.Sources = append(d.backlog.Sources, doctor.SourceBacklog(source))
-	}
+	d := diagnosis{Report: triage.DeprecatedReport(a.config.Table, report).(*idempotency.Report), inspected: report}
 	a.addSkippedChecks(d, db.Name())
 	return d, nil
 }
 
-func publicStatus(status triage.TableStatus) doctor.TableStatus {
-	return doctor.TableStatus{State: doctor.TableState(status.State), Problem: status.Problem}
+// backlogJSON converts a backlog to the type that defines its JSON.
+func backlogJSON(counted triage.Backlog) doctor.Backlog {
+	status := func(cause error) doctor.TableStatus {
+		state, problem := triage.TableStatus(cause)
+		return doctor.TableStatus{State: doctor.TableState(state), Problem: problem}
+	}
+	backlog := doctor.Backlog{FailuresTable: status(counted.Tables.Failures), InboxTable: status(counted.Tables.Inbox)}
+	for _, source := range counted.Sources {
+		backlog.Sources = append(backlog.Sources, doctor.SourceBacklog(source))
+	}
+	return backlog
 }
 
 // addSkippedChecks lists the checks that could not run, so that the absence of their findings is not mistaken for
 // health.
 func (a *application) addSkippedChecks(d diagnosis, dialect string) {
-	r := d.Report
+	skip := func(check, reason string) {
+		d.Skipped = append(d.Skipped, idempotency.Skipped{Check: check, Reason: reason})
+	}
 	switch {
 	case !a.admin.DetectsEarlyDeletion():
-		markSkipped(r, store.CheckDeletedEarly, "Requires PostgreSQL, whose column statistics record the age of deleted keys.")
+		skip(store.CheckDeletedEarly, "Requires PostgreSQL, whose column statistics record the age of deleted keys.")
 	case a.config.Retention == unknownRetention:
-		markSkipped(r, store.CheckDeletedEarly, "Requires --retention. Pass the application's Config.Retention.")
+		skip(store.CheckDeletedEarly, "Requires --retention. Pass the application's Config.Retention.")
 	}
 	switch {
 	case dialect != "postgres":
-		markSkipped(r, "long-holder", "Requires PostgreSQL, whose pg_locks shows the transactions that hold keys.")
-		markSkipped(r, "incomplete-claims", "Requires PostgreSQL's partial index. To check manually, select the rows WHERE completed_at IS NULL.")
-	case hasFinding(r, "missing-index"):
-		markSkipped(r, "incomplete-claims", "Requires all indexes. Create the missing ones first.")
+		skip("long-holder", "Requires PostgreSQL, whose pg_locks shows the transactions that hold keys.")
+		skip("incomplete-claims", "Requires PostgreSQL's partial index. To check manually, select the rows WHERE completed_at IS NULL.")
+	case d.inspected.Has("missing-index"):
+		skip("incomplete-claims", "Requires all indexes. Create the missing ones first.")
 	}
-	if hasFinding(r, "schema") { // The failures table cannot be queried without the keys table.
-		return
+	keysUnusable := d.inspected.Has("schema") // The failures table cannot be queried without them.
+	if problem := d.inspected.Backlog.Tables.Failures; problem != nil && !keysUnusable {
+		skip("failures-table", "Failed events cannot be listed: "+problem.Error()+".")
 	}
-	if failures := d.backlog.FailuresTable; failures.State == doctor.TableUnreadable {
-		markSkipped(r, "failures-table", "Failed events cannot be listed: "+failures.Problem+".")
-	}
-}
-
-func hasFinding(r *idempotency.Report, check string) bool {
-	return slices.ContainsFunc(r.Findings, func(f idempotency.Finding) bool { return f.Check == check })
-}
-
-// markSkipped replaces the findings of a check with a note that it was skipped.
-func markSkipped(r *idempotency.Report, check, reason string) {
-	r.Findings = slices.DeleteFunc(r.Findings, func(f idempotency.Finding) bool { return f.Check == check })
-	r.Skipped = append(r.Skipped, idempotency.Skipped{Check: check, Reason: reason})
 }
 
 // formatReport returns the text output of doctor.
 func formatReport(r diagnosis) string {
 	var out strings.Builder
-	if hasFinding(r.Report, "schema") { // The keys could not be counted.
+	if r.inspected.Has("schema") { // The keys could not be counted.
 		fmt.Fprintf(&out, "%s: missing or unusable\n", r.Table)
 	} else {
 		fmt.Fprintf(&out, "%s: about %s, %s expired more than a day ago\n", r.Table, quantity(r.Keys, "key"), humanize.Comma(r.Overdue))
@@ -171,7 +161,7 @@ func formatReport(r diagnosis) string {
 	for _, f := range r.Findings {
 		fmt.Fprintf(&out, "\n%s  %s\n%s\nFix: %s\n", strings.ToUpper(f.Severity.String()), f.Check, f.Message, f.Remedy)
 	}
-	out.WriteString(formatUnprocessed(r.backlog.Sources))
+	out.WriteString(formatUnprocessed(r.inspected.Backlog.Sources))
 	for _, s := range r.Skipped {
 		fmt.Fprintf(&out, "\nNOT CHECKED  %s\n%s\n", s.Check, sanitize.Line(s.Reason))
 	}
@@ -183,13 +173,13 @@ const maxDiagnosedSources = 20
 
 // formatUnprocessed describes the backlog of each source, the most urgent first. It prints no zeros, so a figure that is
 // unknown cannot be mistaken for one.
-func formatUnprocessed(sources []doctor.SourceBacklog) string {
+func formatUnprocessed(sources []triage.SourceBacklog) string {
 	if len(sources) == 0 {
 		return ""
 	}
-	sources = slices.SortedStableFunc(slices.Values(sources), func(a, b doctor.SourceBacklog) int {
+	sources = slices.SortedStableFunc(slices.Values(sources), func(a, b triage.SourceBacklog) int {
 		return cmp.Or(cmp.Compare(b.Dead, a.Dead), cmp.Compare(stalledFor(b), stalledFor(a)),
-			cmp.Compare(b.Failures, a.Failures), cmp.Compare(b.Pending, a.Pending))
+			cmp.Compare(b.Retrying, a.Retrying), cmp.Compare(b.Failures, a.Failures), cmp.Compare(b.Pending, a.Pending))
 	})
 	var out strings.Builder
 	out.WriteString("\nUNPROCESSED EVENTS\n")
@@ -199,21 +189,21 @@ func formatUnprocessed(sources []doctor.SourceBacklog) string {
 	if omitted := len(sources) - maxDiagnosedSources; omitted > 0 {
 		fmt.Fprintf(&out, "And %s. --json lists all of them.\n", quantity(int64(omitted), "more source"))
 	}
-	if slices.ContainsFunc(sources, func(s doctor.SourceBacklog) bool { return s.Failures > 0 }) {
+	if slices.ContainsFunc(sources, func(s triage.SourceBacklog) bool { return s.Failures > 0 }) {
 		out.WriteString(`Failures do not affect the exit code, because providers usually retry them. ` +
-			`"idempotency list --failed" shows the reasons. If they remain, see ` + triage.Runbook + "\n")
+			`"idempotency list --failed" shows the reasons. If they remain, see ` + triage.Runbook + "#retrying-a-failed-event\n")
 	}
 	return out.String()
 }
 
-func stalledFor(s doctor.SourceBacklog) time.Duration {
+func stalledFor(s triage.SourceBacklog) time.Duration {
 	if !s.Stalled() {
 		return 0
 	}
 	return s.Overdue
 }
 
-func describeUnprocessed(s doctor.SourceBacklog) string {
+func describeUnprocessed(s triage.SourceBacklog) string {
 	var parts []string
 	if s.Dead > 0 {
 		parts = append(parts, fmt.Sprintf("%s (oldest %s)", quantity(s.Dead, "dead letter"), triage.FormatAge(s.OldestDead)))

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestDoctorReportsFailuresWithoutFailing(t *testing.T) {
@@ -64,11 +64,11 @@ func TestDoctorListsForbiddenTablesAsNotChecked(t *testing.T) {
 
 func TestDoctorPrintsOnlyTheMostUrgentSources(t *testing.T) {
 	t.Parallel()
-	var sources []doctor.SourceBacklog
+	var sources []triage.SourceBacklog
 	for i := range 100 {
-		sources = append(sources, doctor.SourceBacklog{Source: fmt.Sprint("tenant-", i), Pending: 9})
+		sources = append(sources, triage.SourceBacklog{Source: fmt.Sprint("tenant-", i), Pending: 9})
 	}
-	sources = append(sources, doctor.SourceBacklog{Source: "stalled", Pending: 1, Overdue: time.Hour}, doctor.SourceBacklog{Source: "dead", Dead: 1})
+	sources = append(sources, triage.SourceBacklog{Source: "stalled", Pending: 1, Overdue: time.Hour}, triage.SourceBacklog{Source: "dead", Dead: 1})
 	lines := strings.Split(strings.TrimSpace(formatUnprocessed(sources)), "\n")
 	if len(lines) != 22 {
 		t.Fatalf("got %q, want a heading, 20 sources and a note", lines)

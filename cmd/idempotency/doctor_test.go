@@ -10,8 +10,10 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // doctor exits with status 2 if it has findings.
@@ -105,7 +107,7 @@ func TestDoctorListsUnsupportedChecks(t *testing.T) {
 
 func TestDoctorNamesTheCluster(t *testing.T) {
 	t.Parallel()
-	got := formatReport(diagnosis{Report: &idempotency.Report{Table: "keys", Cluster: "galera"}}) //nolint:staticcheck // See doctor.go.
+	got := formatReport(diagnosis{inspected: &triage.Report{HealthReport: &store.HealthReport{}}, Report: &idempotency.Report{Table: "keys", Cluster: "galera"}}) //nolint:staticcheck // See doctor.go.
 	if want := "Cluster: galera\nFindings: 0\n"; !strings.HasSuffix(got, want) {
 		t.Errorf("got %q, want the suffix %q", got, want)
 	}

@@ -2,99 +2,46 @@ package main
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 
-	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-// eventRecord is what the database knows about an event.
-type eventRecord struct {
-	key store.Key
-
-	// row is nil unless the event's key is committed.
-	row *idempotency.IdempotencyKey
-
-	// holder is nil unless the event is in flight.
-	holder *store.Holder
-
-	// failure is nil unless the event has an unresolved failure.
-	failure *triage.Event
-
-	// messages are the event's rows in the inbox, one for each distinct payload. The pending ones come first.
-	messages []triage.Event
-}
-
-// These are the states that package triage does not have, as printed in JSON.
-const (
-	stateProcessed triage.State = "processed"
-	stateInFlight  triage.State = "in_flight"
-)
-
-func (e eventRecord) exists() bool { return e.row != nil || e.holder != nil || len(e.unresolved()) > 0 }
-
-func (e eventRecord) isCommitted() bool { return e.row != nil }
-
-// unresolved returns the event's messages, followed by its failure. A processed event can have them too.
-func (e eventRecord) unresolved() []triage.Event {
-	if e.failure == nil {
-		return e.messages
-	}
-	return append(slices.Clone(e.messages), *e.failure)
-}
-
-// state returns the most advanced state of the event's records. The event must exist.
-func (e eventRecord) state() triage.State {
-	switch {
-	case e.row != nil:
-		return stateProcessed
-	case e.holder != nil:
-		return stateInFlight
-	}
-	return e.unresolved()[0].State
-}
-
-// isMismatch reports whether a delivery outside the inbox was rejected for its payload. Only a stored key causes that.
-func isMismatch(event triage.Event) bool {
-	return event.State == triage.Failed && event.Error == store.MismatchReason
-}
-
-// outcome describes the event as a short predicate, such as "is in flight".
-func (e eventRecord) outcome() string {
-	switch e.state() {
-	case stateProcessed:
-		return "was claimed at " + formatTime(e.row.ClaimedAt.UTC())
-	case stateInFlight:
-		return "is in flight: its key is held by " + e.holder.Description
+// describeOutcome describes the event as a short predicate, such as "is in flight".
+func describeOutcome(e triage.Record) string {
+	switch e.State() {
+	case triage.Processed:
+		return "was claimed at " + formatTime(e.Row.ClaimedAt.UTC())
+	case triage.InFlight:
+		return "is in flight: its key is held by " + e.Holder.Description
 	case triage.Pending:
 		return "has not been processed: it is pending in the inbox"
 	case triage.Dead:
 		return "has not been processed: it is a dead letter"
 	}
-	if isMismatch(*e.failure) {
+	if e.HasMismatch() {
 		return "was processed with an earlier payload, and its key has been deleted"
 	}
 	return "has not been processed: it failed"
 }
 
-// outcomeWithReason is outcome for output that does not show the event's last error elsewhere.
-func (e eventRecord) outcomeWithReason() string {
-	if e.row != nil || e.holder != nil || e.unresolved()[0].FailedAt.IsZero() {
-		return e.outcome()
+// outcomeWithReason is describeOutcome for output that does not show the event's last error elsewhere.
+func outcomeWithReason(e triage.Record) string {
+	if e.Row != nil || e.Holder != nil || e.Unresolved()[0].FailedAt.IsZero() {
+		return describeOutcome(e)
 	}
-	last := e.unresolved()[0]
-	return fmt.Sprintf("%s (last error at %s: %s)", e.outcome(), formatTime(last.FailedAt.UTC()), displayReason(last.Reason()))
+	last := e.Unresolved()[0]
+	return fmt.Sprintf("%s (last error at %s: %s)", describeOutcome(e), formatTime(last.FailedAt.UTC()), displayReason(last.Reason()))
 }
 
 // requireCommitted returns an error with the event's outcome, unless its key is committed.
-func (e eventRecord) requireCommitted() error {
-	if e.row != nil {
+func requireCommitted(e triage.Record) error {
+	if e.Row != nil {
 		return nil
 	}
-	return fmt.Errorf("%v %s", e.key, e.outcome())
+	return fmt.Errorf("%v %s", e.Key, describeOutcome(e))
 }
 
 // maxReasonWidth limits a reason in a table or a sentence. The first line of a message's error can have 4 kB.

@@ -1,9 +1,12 @@
 package main
 
 import (
+	"fmt"
 	"regexp"
 	"strconv"
 	"strings"
+
+	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
@@ -54,6 +57,33 @@ var (
 // preset or the application's own, so its ID must also have the provider's format.
 func isPresetKey(key store.Key, provider string, format *regexp.Regexp) bool {
 	return key.Source == provider || isSourceOf(key.Source, provider) && format.MatchString(key.EventID)
+}
+
+// listedID returns an unprocessed event's ID for a table. It omits a receiver's ID, so that the rest can be pasted without quotes.
+func listedID(key store.Key) string {
+	if hasReceiverID(key.EventID) {
+		return sanitize.Line(providerID(key))
+	}
+	return sanitize.Line(key.EventID)
+}
+
+func hasReceiverID(id string) bool { return githubID.MatchString(id) || slackID.MatchString(id) }
+
+// keyOfArgs parses [SOURCE] ID, of which there must be at least one word. source is the value of --source. It accepts a
+// stored ID of GitHub or Slack that was pasted without quotes.
+func keyOfArgs(command *cobra.Command, source string, args []string) (store.Key, error) {
+	if id := strings.Join(args[1:], " "); hasReceiverID(id) {
+		args = []string{args[0], id}
+	}
+	switch {
+	case len(args) > 2:
+		return store.Key{}, fmt.Errorf("%s accepts [SOURCE] ID, but got %d arguments: quote an ID that contains spaces", command.Name(), len(args))
+	case len(args) == 2 && source != "" && source != args[0]:
+		return store.Key{}, fmt.Errorf("the source is given twice, as %q and %q: quote an ID that contains spaces", source, args[0])
+	case len(args) == 2:
+		source = args[0]
+	}
+	return store.Key{Source: source, EventID: args[len(args)-1]}, checkKeyArgs(args)
 }
 
 // startsWithProviderID reports whether the stored IDs of a source consist of the provider's ID and a receiver ID.

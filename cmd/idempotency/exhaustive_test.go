@@ -241,7 +241,7 @@ func TestShowPrintsTheSameFieldsForEveryState(t *testing.T) {
 			stderr string
 		}
 		cases := []expectation{
-			{"evt_processed", stateProcessed, "state     processed\n|claimed   2026-01-02T03:04:05Z", ""},
+			{"evt_processed", triage.Processed, "state     processed\n|claimed   2026-01-02T03:04:05Z", ""},
 			{"evt_failed", triage.Failed, "state     failed\n|attempts  2\n|error     no such customer\n|only by redelivery",
 				"send the event again|idempotency discard shop evt_failed\n|has not been processed"},
 			{"evt_dead", triage.Dead, "state     dead letter\nreceived  2026-01-02T03:04:05Z|attempts  25\nfailed    2026-01-05T03:04:05Z|" +
@@ -256,8 +256,8 @@ func TestShowPrintsTheSameFieldsForEveryState(t *testing.T) {
 			testsql.HoldKey(t, dsn, "shop", "evt_held")
 			testsql.HoldKey(t, dsn, "shop", "evt_attempt")
 			seedInbox(t, dsn, seedMessage{source: "shop", id: "evt_attempt", attempts: 2, running: true, nextAttempt: time.Now().Add(time.Hour)})
-			cases = append(cases, expectation{"evt_attempt", stateInFlight, "attempts  2\n|an attempt is running", "is in flight"})
-			cases = append(cases, expectation{"evt_held", stateInFlight, "state     in flight: its key is held by", "is in flight"})
+			cases = append(cases, expectation{"evt_attempt", triage.InFlight, "attempts  2\n|an attempt is running", "is in flight"})
+			cases = append(cases, expectation{"evt_held", triage.InFlight, "state     in flight: its key is held by", "is in flight"})
 		}
 		wantNames := strings.Fields("event state received attempts failed error retry claimed expires digest response")
 		fieldName := regexp.MustCompile(`(?m)^\S+`)
@@ -266,7 +266,7 @@ func TestShowPrintsTheSameFieldsForEveryState(t *testing.T) {
 			if names := fieldName.FindAllString(got.stdout, -1); !slices.Equal(names, wantNames) {
 				t.Errorf("%s: got the fields %q, want %q", c.id, names, wantNames)
 			}
-			if (got.status == 0) != (c.state == stateProcessed) || got.status > exitFailed {
+			if (got.status == 0) != (c.state == triage.Processed) || got.status > exitFailed {
 				t.Errorf("%s: got status %d, want 0 if it is processed and otherwise 1", c.id, got.status)
 			}
 			lookupCase{args: words(c.id), want: strings.Split(c.stdout, "|")}.checkOutput(t, got.stdout)
@@ -280,7 +280,7 @@ func TestShowPrintsTheSameFieldsForEveryState(t *testing.T) {
 				ClaimedAt *time.Time   `json:"claimed_at"`
 			}
 			captureStreams(t, dsn, "show", "shop", c.id, "--json").decode(t, &d)
-			if d.State != c.state || (d.ClaimedAt != nil) != (c.state == stateProcessed) {
+			if d.State != c.state || (d.ClaimedAt != nil) != (c.state == triage.Processed) {
 				t.Errorf("%s: got %+v, want the state %s, and a claim only if it is processed", c.id, d, c.state)
 			}
 		}

@@ -40,7 +40,7 @@ asks for confirmation; in a script, pass --yes.`,
 			if err != nil {
 				return err
 			}
-			subject := fmt.Sprintf("the key of %v, claimed at %s", event.key, event.row.ClaimedAt.UTC().Format(time.RFC3339))
+			subject := fmt.Sprintf("the key of %v, claimed at %s", event.Key, event.Row.ClaimedAt.UTC().Format(time.RFC3339))
 			if !yes {
 				question := "This deletes " + subject + ". " +
 					"The next delivery will be reprocessed, so revert the event's writes first. Continue?"
@@ -48,11 +48,11 @@ asks for confirmation; in a script, pass --yes.`,
 					return err
 				}
 			}
-			if err := idempotency.Forget(command.Context(), db, event.key.Source, event.key.EventID); err != nil {
+			if err := idempotency.Forget(command.Context(), db, event.Key.Source, event.Key.EventID); err != nil {
 				return err
 			}
 			if a.json {
-				return a.describe(eventRecord{key: event.key, row: event.row}).print(command.OutOrStdout())
+				return a.describe(triage.Record{Key: event.Key, Row: event.Row}).print(command.OutOrStdout())
 			}
 			fmt.Fprintf(command.OutOrStdout(), "Deleted %s.\n", subject)
 			return nil
@@ -77,38 +77,38 @@ func checkForgetArgs(_ *cobra.Command, args []string) error {
 }
 
 // findKeyToForget returns the committed event that has exactly the given key. Other keys are only suggested.
-func (a *application) findKeyToForget(command *cobra.Command, db *gorm.DB, key store.Key) (eventRecord, error) {
+func (a *application) findKeyToForget(command *cobra.Command, db *gorm.DB, key store.Key) (triage.Record, error) {
 	events, err := a.findExact(db, key)
 	if err != nil {
-		return eventRecord{}, err
+		return triage.Record{}, err
 	}
 	if len(events) > 0 {
-		if events[0].state() == triage.Dead {
-			return eventRecord{}, fmt.Errorf(`there is no key to delete: %w. Use "idempotency retry" or "idempotency discard"`, events[0].requireCommitted())
+		if events[0].State() == triage.Dead {
+			return triage.Record{}, fmt.Errorf(`there is no key to delete: %w. Use "idempotency retry" or "idempotency discard"`, requireCommitted(events[0]))
 		}
-		if err := events[0].requireCommitted(); err != nil {
-			return eventRecord{}, fmt.Errorf("there is no key to delete: %w", err)
+		if err := requireCommitted(events[0]); err != nil {
+			return triage.Record{}, fmt.Errorf("there is no key to delete: %w", err)
 		}
 		return events[0], nil
 	}
 
 	search, err := a.searchID(db, key)
 	if err != nil {
-		return eventRecord{}, err
+		return triage.Record{}, err
 	}
 	if len(search.matches) == 0 {
-		return eventRecord{}, a.notFound(command, search)
+		return triage.Record{}, a.notFound(command, search)
 	}
-	isUncommitted := func(event eventRecord) bool { return event.row == nil }
+	isUncommitted := func(event triage.Record) bool { return event.Row == nil }
 	committed := slices.DeleteFunc(slices.Clone(search.matches), isUncommitted)
 	if len(committed) == 0 {
-		return eventRecord{}, fmt.Errorf("nothing was deleted: %w", search.matches[0].requireCommitted())
+		return triage.Record{}, fmt.Errorf("nothing was deleted: %w", requireCommitted(search.matches[0]))
 	}
 	gaps, err := a.searchGaps(command.Context(), search)
 	if err != nil {
-		return eventRecord{}, err
+		return triage.Record{}, err
 	}
 	a.printCommands(command, "forget", committed)
 	printNotes(command, gaps...)
-	return eventRecord{}, fmt.Errorf("nothing was deleted, because %q is not an exact stored ID: see the suggestions above", key.EventID)
+	return triage.Record{}, fmt.Errorf("nothing was deleted, because %q is not an exact stored ID: see the suggestions above", key.EventID)
 }

@@ -8,6 +8,7 @@ import (
 	"math"
 	"net/http"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -26,7 +27,7 @@ events that have not been processed:
   --dead     only dead letters: the inbox has stopped retrying them
   --pending  messages that the inbox will process or retry, by next attempt
 
-The first two end with a count per reason. --error TEXT selects the events whose
+These lists end with a count per reason. --error TEXT selects the events whose
 last error contains TEXT, in any case. By itself, it implies --failed.
 
 ID selects the processed events of any age whose ID starts with it. If there are
@@ -44,7 +45,9 @@ without a zone are in UTC, as is the output. Both bounds are inclusive:
 type listCommand struct {
 	application
 
-	source    string
+	// sources are the values of --source. Only the last applies.
+	sources []string
+
 	since     period
 	until     period
 	failed    bool
@@ -93,7 +96,7 @@ func (l *listCommand) command() *cobra.Command {
 		}
 	}
 	flags := command.Flags()
-	flags.StringVar(&l.source, "source", "", "list only the events of the source `NAME`")
+	flags.StringArrayVar(&l.sources, "source", nil, "list only the events of the source `NAME`")
 	flags.Func("since", "list only the events at or after `TIME`", setPeriod(&l.since))
 	flags.Func("until", "list only the events at or before `TIME`", setPeriod(&l.until))
 	flags.BoolVar(&l.failed, "failed", false, "list failures and dead letters")
@@ -127,12 +130,15 @@ func (l *listCommand) checkArgs(command *cobra.Command, args []string) error {
 
 func (l *listCommand) run(command *cobra.Command, args []string, _ *gorm.DB) error {
 	filter := store.Filter{
-		Source:  l.source,
 		EventID: strings.Join(args, ""),
 		Since:   l.since.start,
 		Before:  store.Cursor{Time: l.until.end},
 		Limit:   min(l.limit, math.MaxInt-1) + 1, // The extra event shows whether there are more.
 	}
+	if len(l.sources) > 0 {
+		filter.Source = l.sources[len(l.sources)-1]
+	}
+	defer printNotes(command, l.argumentWarnings(filter)...)
 	switch {
 	case l.pending:
 		return l.listPending(command, filter)
@@ -142,6 +148,19 @@ func (l *listCommand) run(command *cobra.Command, args []string, _ *gorm.DB) err
 		return l.listFailures(command, filter)
 	}
 	return l.listKeys(command, filter)
+}
+
+// argumentWarnings describes the arguments that are valid, but probably mistakes.
+func (l *listCommand) argumentWarnings(filter store.Filter) []string {
+	var warnings []string
+	if slices.ContainsFunc(l.sources, func(source string) bool { return source != filter.Source }) {
+		warnings = append(warnings, "warning: only the last --source applies. Run a separate command for each source.")
+	}
+	hasPeriod := !filter.Since.IsZero() || !filter.Before.IsZero()
+	if hasPeriod && strings.EqualFold(filter.EventID, "ago") {
+		warnings = append(warnings, `warning: "ago" was searched for as an event ID. Omit it, as in --since 2h.`)
+	}
+	return warnings
 }
 
 // listKeys prints the keys that match filter, followed by notes on what is not listed.
@@ -242,7 +261,7 @@ func (l *listCommand) emptyListNote(ctx context.Context, filter store.Filter, fa
 	if dsn.IsServerDSNWithPassword(filter.EventID) || dsn.IsServerDSNWithPassword(filter.Source) {
 		return "No events match: " + errMisplacedDSN.Error() + "."
 	}
-	if problem, _ := l.unknownSourceProblem(ctx, l.source); problem != "" { // An error only loses the hint.
+	if problem, _ := l.unknownSourceProblem(ctx, filter.Source); problem != "" { // An error only loses the hint.
 		return "No events match: " + problem
 	}
 	if l.since.start.After(time.Now()) {
@@ -252,7 +271,7 @@ func (l *listCommand) emptyListNote(ctx context.Context, filter store.Filter, fa
 	if filter.EventID == "" {
 		return fallback
 	}
-	if isSource, _ := l.hasEvents(ctx, filter.EventID); isSource { // An error only loses the hint.
+	if isSource, _ := l.triage.HasEvents(ctx, filter.EventID); isSource { // An error only loses the hint.
 		return fallback + fmt.Sprintf("\nTo list the events of the source %q, pass it as --source.", filter.EventID)
 	}
 	return fallback

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -24,21 +23,19 @@ func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) 
 	if err != nil {
 		return err
 	}
-	failuresErr := l.requireReadableFailures(ctx)
 	kinds := tables.Kinds() & (triage.Failures | triage.DeadLetters)
-	isFatal := !errors.Is(failuresErr, store.ErrFailuresInaccessible) || kinds&triage.DeadLetters == 0
-	if failuresErr != nil && isFatal {
-		return failuresErr
+	if kinds == 0 {
+		return tables.Failures
 	}
 	const emptyNote = "No failed events match. A failure is no longer listed once its event is processed or discarded."
 	if err := l.printFailed(command, kinds, filter, emptyNote); err != nil {
 		return err
 	}
 	printNotes(command, l.hiddenMessagesNote(ctx))
-	if failuresErr != nil {
-		return fmt.Errorf("only dead letters were listed: %w", failuresErr)
+	if tables.Failures != nil {
+		return fmt.Errorf("only dead letters were listed: %w", tables.Failures)
 	}
-	return tables.Failures
+	return nil
 }
 
 func (l *listCommand) listDead(command *cobra.Command, filter store.Filter) error {
@@ -80,7 +77,7 @@ func (l *listCommand) printFailed(command *cobra.Command, kinds triage.Kinds, fi
 	case len(found.events) > 0:
 		printFailureTable(out, l.columns, events)
 		summary, err = l.summarize(ctx, l.selection(kinds, filter), found)
-		printReasons(out, l.columns, summary)
+		l.printReasons(out, summary)
 	}
 	if err != nil {
 		return err
@@ -105,6 +102,36 @@ func (l *listCommand) printFailed(command *cobra.Command, kinds triage.Kinds, fi
 		printNotesApart(command, append(notes, recoveryNotes(events, summary)...)...)
 	}
 	return nil
+}
+
+// summarize counts the matches of a search by reason, including those beyond --limit as far as one bounded query reaches.
+func (l *listCommand) summarize(ctx context.Context, selection triage.Selection, found failedSearch) (triage.Summary, error) {
+	listed := triage.SummaryOf(found.events)
+	hasMore := len(found.events) > l.limit
+	listed.Partial = hasMore || !found.searchedBackTo.IsZero()
+	if !hasMore {
+		return listed, nil
+	}
+	summary, err := l.triage.Summarize(ctx, selection)
+	if err != nil || summary.Total() >= listed.Total() {
+		return summary, err
+	}
+	return listed, nil // The search has read further than a summary does.
+}
+
+// printReasons prints the count per reason.
+func (l *listCommand) printReasons(out io.Writer, summary triage.Summary) {
+	heading := joinCounts(counted{summary.Failures, "failure"}, counted{summary.Dead, "dead letter"}, counted{summary.Pending(), "pending message"})
+	switch {
+	case summary.Total() == 0:
+		return
+	case summary.Partial && l.pending:
+		heading = "Messages that are due later were not counted. At least " + heading
+	case summary.Partial:
+		heading = "Older events were not counted. At least " + heading
+	}
+	fmt.Fprintln(out, wrapText(heading+", by reason:", l.columns))
+	printGroups(out, l.columns, summary, maxListedGroups, groupLabel)
 }
 
 // failedSearch is the result of searchFailed.
@@ -148,17 +175,12 @@ func (l *listCommand) retryingNote(ctx context.Context, filter store.Filter) str
 	}
 	selection := triage.Selection{Source: filter.Source, IDContains: filter.EventID, ErrorContains: l.errorText}
 	page, _ := l.triage.ListPending(ctx, selection, triage.MaxScanned)
-	var retrying int64
-	for _, message := range page.Events {
-		if !message.FailedAt.IsZero() {
-			retrying++
-		}
-	}
+	retrying := triage.SummaryOf(page.Events).Failing
 	if retrying == 0 {
 		return ""
 	}
 	count := quantity(retrying, "pending message")
-	if page.Partial || len(page.Events) == triage.MaxScanned {
+	if page.Partial {
 		count = "at least " + count
 	}
 	return "The inbox is still retrying " + count + `: see "idempotency list --pending".`
@@ -167,7 +189,6 @@ func (l *listCommand) retryingNote(ctx context.Context, filter store.Filter) str
 // recoveryNotes tells the user what to do about a list of failures and dead letters.
 func recoveryNotes(events []triage.Event, summary triage.Summary) []string {
 	var notes []string
-	omitsText := func(group triage.Group) bool { return group.TextOmitted }
 	if slices.ContainsFunc(events, triage.Event.TextOmitted) || slices.ContainsFunc(summary.Groups, omitsText) {
 		notes = append(notes, "Some reasons have only the error's type. "+omittedTextAdvice)
 	}
@@ -187,9 +208,9 @@ func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) e
 	if err := l.requireReadableInbox(ctx); err != nil {
 		return err
 	}
-	page, err := l.triage.ListPending(ctx, l.selection(0, filter), filter.Limit)
+	page, err := l.triage.ListPending(ctx, l.selection(triage.AllPending, filter).ByReceipt(), filter.Limit)
 	if err == nil && len(page.Events) == 0 && trimFilter(&filter) {
-		page, err = l.triage.ListPending(ctx, l.selection(0, filter), filter.Limit)
+		page, err = l.triage.ListPending(ctx, l.selection(triage.AllPending, filter).ByReceipt(), filter.Limit)
 	}
 	if err != nil {
 		return err
@@ -199,6 +220,9 @@ func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) e
 		err = printUnprocessedJSON(command.OutOrStdout(), messages)
 	} else {
 		printPendingTable(command.OutOrStdout(), l.columns, messages)
+		summary := triage.SummaryOf(page.Events)
+		summary.Partial = page.Partial
+		l.printReasons(command.OutOrStdout(), summary)
 	}
 	switch {
 	case len(page.Events) > l.limit:
@@ -232,7 +256,7 @@ func (l *listCommand) unprocessedNotes(ctx context.Context, filter store.Filter)
 	if tables.Inbox != nil {
 		return notes
 	}
-	if pending, _ := l.triage.ListPending(ctx, selection, 1); len(pending.Events) > 0 {
+	if pending, _ := l.triage.ListPending(ctx, selection.ByReceipt(), 1); len(pending.Events) > 0 {
 		notes = append(notes, "Pending messages also match this search. Add --pending to list them.")
 	}
 	return notes
@@ -275,7 +299,7 @@ func printFailureTable(out io.Writer, columns int, events []triage.Event) {
 		rows = append(rows, []string{
 			fmt.Sprintf(firstColumn, formatTime(event.FailedAt.UTC()), event.Attempts),
 			sanitize.Line(event.Key.Source),
-			sanitize.Line(event.Key.EventID),
+			listedID(event.Key),
 			fmt.Sprintf(lastColumn, state, displayReason(event.Reason())),
 		})
 	}
@@ -290,17 +314,18 @@ func printPendingTable(out io.Writer, columns int, messages []triage.Event) {
 	rows := [][]string{{fmt.Sprintf(firstColumn, "next attempt", "attempts"), "source", "event", "last error"}}
 	for _, message := range messages {
 		next := formatTime(message.NextAttempt.UTC())
-		if isRunning(message) {
+		if message.IsRunning() {
 			next = "running"
 		}
 		rows = append(rows, []string{
 			fmt.Sprintf(firstColumn, next, message.Attempts),
 			sanitize.Line(message.Key.Source),
-			sanitize.Line(message.Key.EventID),
+			listedID(message.Key),
 			cmp.Or(displayReason(message.Reason()), "-"),
 		})
 	}
 	if len(rows) > 1 {
 		printRows(out, columns, rows)
+		fmt.Fprintln(out)
 	}
 }

@@ -106,9 +106,9 @@ func TestListOfMessagesFitsTheTerminal(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		var messages []seedMessage
-		for n := range maxReasons + 2 {
+		for n := range maxListedGroups + 2 {
 			m := seedMessage{source: "github", id: fmt.Sprint(deliveryGUID, " ", n), attempts: 25, failedAt: longAgo, body: "dead"}
-			m.err = fmt.Sprint(n, seedHostileText, strings.Repeat(" 注文", 500))
+			m.err = fmt.Sprint("error ", n, seedHostileText, strings.Repeat(" 注文", 500))
 			if n == 0 {
 				m.err = strings.Repeat("x", 4000)
 			}
@@ -119,12 +119,30 @@ func TestListOfMessagesFitsTheTerminal(t *testing.T) {
 		}
 		seedInbox(t, dsn, messages...)
 		for _, c := range []lookupCase{
-			{args: words("--failed"), want: words(deliveryGUID, "12 dead letters", "  2  with 2 other reasons")},
+			{args: words("--failed"), want: words(deliveryGUID, "12 dead letters", "  2  with other errors")},
 			{args: words("--failed", "--error", "xxx"), want: words("1 dead letter", "xxx")},
 			{args: words("--pending"), want: words(deliveryGUID)},
 		} {
 			l := &listCommand{columns: 80}
 			c.checkOutput(t, captureAt80Columns(t, dsn, l.command(), c.args...))
 		}
+	})
+}
+
+func TestArgumentsAsPeopleTypeThem(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const guid = "72d3162e-cc78-11e3-81ab-4c9367dc0958"
+		i := newIncident(t)
+		i.deliver("github", "bug", guid+" 4711")
+		i.run(
+			lookupCase{args: words("list", "--dead"), want: words(guid), unwanted: words("4711", "warning")},
+			lookupCase{args: words("list", "--dead", "--json"), want: words(guid + " 4711")},
+			lookupCase{args: words("list", "--dead", "--source", "shop", "--source", "github"), want: words(guid, "only the last --source")},
+			lookupCase{args: words("list", "--dead", "--since", "2h", "ago"), want: words(`"ago" was searched for as an event ID`)},
+			lookupCase{args: words("show", "github", guid, "4711"), status: exitFailed, want: words("state     dead letter")},
+			lookupCase{args: words("retry", "--source", "shop", "github", guid, "-y"), status: exitFailed, want: words("the source is given twice")},
+			lookupCase{args: words("retry", "github", guid, "4711", "-y"), want: words("Retried 1 dead letter.")},
+		)
 	})
 }

@@ -18,7 +18,7 @@ import (
 )
 
 // findExact returns the events whose stored ID is key.EventID. If key.Source is empty, it checks every source.
-func (a *application) findExact(db *gorm.DB, key store.Key) ([]eventRecord, error) {
+func (a *application) findExact(db *gorm.DB, key store.Key) ([]triage.Record, error) {
 	if key.Source != "" {
 		return a.readEvents(db, []store.Key{key})
 	}
@@ -31,7 +31,7 @@ func (a *application) findExact(db *gorm.DB, key store.Key) ([]eventRecord, erro
 
 // keysWithID returns a key for each source in which an event ID is committed, in flight, failed or in the inbox.
 func (a *application) keysWithID(ctx context.Context, id string) ([]store.Key, error) {
-	messages, err := a.triage.FindMessages(ctx, store.Key{EventID: id}) // See readEvent for the order.
+	messages, err := a.triage.FindMessages(ctx, store.Key{EventID: id}) // See Triage.Load for the order.
 	if err != nil {
 		return nil, err
 	}
@@ -72,61 +72,25 @@ func appendMessageKeys(keys []store.Key, messages []triage.Event) []store.Key {
 }
 
 // readEvents returns the record of each key that has one.
-func (a *application) readEvents(db *gorm.DB, keys []store.Key) ([]eventRecord, error) {
-	var events []eventRecord
+func (a *application) readEvents(db *gorm.DB, keys []store.Key) ([]triage.Record, error) {
+	var events []triage.Record
 	for _, key := range keys {
-		event, err := a.readEvent(db, key)
+		invalid := idempotency.ValidateKey(key.Source, key.EventID)
+		if invalid != nil && key != trimKey(key) {
+			continue // A pasted line break is invalid. The search that follows ignores it.
+		}
+		if invalid != nil {
+			return nil, invalid
+		}
+		event, err := a.triage.Load(db.Statement.Context, key)
 		if err != nil {
 			return nil, err
 		}
-		if event.exists() {
+		if event.Exists() {
 			events = append(events, event)
 		}
 	}
 	return events, nil
-}
-
-func (a *application) readEvent(db *gorm.DB, key store.Key) (eventRecord, error) {
-	ctx := db.Statement.Context
-	event := eventRecord{key: key}
-	if idempotency.ValidateKey(key.Source, key.EventID) == nil { // Otherwise Lookup reports the cause.
-		// A worker replaces a message with a key atomically. In the other order, both reads could miss the event.
-		messages, err := a.messagesOf(ctx, key)
-		if err != nil {
-			return eventRecord{}, err
-		}
-		event.messages = messages
-	}
-	row, err := idempotency.Lookup(ctx, db, key.Source, key.EventID)
-	switch {
-	case err == nil:
-		event.row = row
-	case errors.Is(err, idempotency.ErrKeyNotFound):
-		event.holder, err = a.admin.Holder(ctx, key)
-	case errors.Is(err, idempotency.ErrInvalidKey) && key != trimKey(key):
-		return event, nil // A pasted line break is invalid. The search that follows ignores it.
-	}
-	if err != nil {
-		return eventRecord{}, err
-	}
-	failures, err := a.admin.FindFailures(ctx, key)
-	if err != nil {
-		return eventRecord{}, err
-	}
-	if len(failures) > 0 {
-		failure := triage.FailureEvent(failures[0])
-		event.failure = &failure
-	}
-	if event.exists() {
-		return event, nil
-	}
-
-	// A delivery may have committed since the first read, and resolved the failure.
-	event.row, err = idempotency.Lookup(ctx, db, key.Source, key.EventID)
-	if err != nil && !errors.Is(err, idempotency.ErrKeyNotFound) {
-		return eventRecord{}, err
-	}
-	return event, nil
 }
 
 const (
@@ -143,11 +107,11 @@ type idSearch struct {
 	wanted store.Key
 
 	// matches are the events that have the ID as their stored ID or their provider's ID.
-	matches []eventRecord
+	matches []triage.Record
 
 	// related are the events that have the ID as another component, such as a hook ID, or that are in another source.
 	// They are only ever suggested.
-	related []eventRecord
+	related []triage.Record
 
 	// truncated reports that too many stored IDs have the component to return them all.
 	truncated bool
@@ -211,7 +175,7 @@ func (s *idSearch) limit(keys []store.Key) []store.Key {
 // findCandidates returns the keys of the committed events, failures and messages that have the wanted ID as a
 // component. It records in search what it had to skip.
 func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]store.Key, error) {
-	messages, err := a.findCandidateMessages(ctx, search) // See readEvent for the order.
+	messages, err := a.findCandidateMessages(ctx, search) // See Triage.Load for the order.
 	if err != nil {
 		return nil, err
 	}
@@ -236,8 +200,8 @@ func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]s
 		}
 	}
 
-	failures, err := a.accessibleFailures(ctx, filter)
-	if err != nil {
+	failures, err := a.admin.ListFailures(ctx, filter)
+	if err != nil && !errors.Is(err, store.ErrFailuresInaccessible) {
 		return nil, err
 	}
 	search.truncated = search.truncated || len(failures) == maxCandidates
@@ -247,6 +211,28 @@ func (a *application) findCandidates(ctx context.Context, search *idSearch) ([]s
 		keys = append(keys, summary.Key)
 	}
 	return appendMessageKeys(appendFailedKeys(keys, failures), messages), nil
+}
+
+// findCandidateMessages returns the messages whose first component or provider's ID is the wanted ID.
+func (a *application) findCandidateMessages(ctx context.Context, search *idSearch) ([]triage.Event, error) {
+	tables, err := a.triage.Tables(ctx)
+	if err != nil || tables.Inbox != nil {
+		return nil, err
+	}
+	wanted := search.wanted
+	found, err := a.triage.FindMessages(ctx, wanted)
+	search.inboxTruncated = len(found) == triage.MaxMessagesOfEvent
+	mayEndWithID := wanted.Source == "" || isSourceOf(wanted.Source, "shopify")
+	if err != nil || len(found) > 0 || !mayEndWithID {
+		return found, err
+	}
+
+	selection := triage.Selection{Kinds: triage.DeadLetters, Source: wanted.Source, IDContains: " " + wanted.EventID}
+	dead, deadErr := a.triage.List(ctx, selection, triage.Cursor{}, maxCandidates)
+	pending, pendingErr := a.triage.ListPending(ctx, selection, maxCandidates)
+	search.inboxTruncated = dead.Partial || pending.Partial || len(dead.Events) == maxCandidates
+	hasOtherID := func(message triage.Event) bool { return providerID(message.Key) != wanted.EventID }
+	return slices.DeleteFunc(slices.Concat(pending.Events, dead.Events), hasOtherID), errors.Join(deadErr, pendingErr)
 }
 
 // findOlderByPrefix returns the keys claimed before a time whose first component is filter.Component. It uses the

@@ -84,7 +84,7 @@ func newRoot(stdout io.Writer, out *bufio.Writer) *cobra.Command {
 		Use:   "idempotency",
 		Short: "Manage the idempotency keys of a GORM application",
 		Long: `Manage the idempotency keys of a GORM application: run migrations, look up
-events, retry dead letters, delete expired keys and test webhook endpoints.
+events, retry or cancel messages, delete expired keys and test endpoints.
 
 Specify the application's database with --dsn or ` + dsnEnv + `:
 
@@ -126,6 +126,7 @@ Exit codes:
 		newList(stdout),
 		newShow(stdout),
 		newRetry(stdout),
+		newCancel(stdout),
 		newDiscard(stdout),
 		newForget(),
 		newServe(),
@@ -175,7 +176,7 @@ var errMisplacedDSN = errors.New("an argument, [redacted], looks like a DSN with
 // rejectDSNArgument prevents a command from using a DSN as something else, such as the name of a new directory. A
 // stored event ID can be any text, so lookups still run.
 func rejectDSNArgument(command *cobra.Command, args []string) error {
-	isLookup := slices.Contains([]string{"show", "list", "retry", "discard", "forget"}, command.Name())
+	isLookup := slices.Contains([]string{"show", "list", "retry", "cancel", "discard", "forget"}, command.Name())
 	if !isLookup && slices.ContainsFunc(args, dsn.IsServerDSNWithPassword) {
 		return errMisplacedDSN
 	}

@@ -6,28 +6,33 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-const retryHelp = `Retry messages of the inbox after you have fixed the cause: dead letters, and
+var retryHelp = `Retry messages of the inbox after you have fixed the cause: dead letters, and
 messages that are waiting for their next attempt. The application's workers
 process them, each event exactly once. This command runs no handler. If an event
 has several payloads, processing one deletes the dead letters of the others.
 
-` + selectionHelp + `
+` + selectionHelp(lastFailure) + `
 
 An event that failed outside the inbox has no stored payload. Have its webhook
 provider, queue or client send the event again.
 
 A message is skipped if its idempotency key may have expired, because its event
 could be processed twice. Check that it was never processed, and pass --force.
+
+For one event, --force also ends a worker's reservation. Use it if that worker
+was killed. If it is still running, an external call may be made twice.
+
+--rate limits how fast the messages become due. If the workers are slower than
+that, new messages of the same source wait behind them. To speed up an earlier
+retry, repeat it with a higher rate.
 
 The exit status is 1 if no message matches, or if one needs --force.`
 
@@ -44,12 +49,12 @@ type retryCommand struct {
 }
 
 func newRetry(stdout io.Writer) *cobra.Command {
-	r := &retryCommand{selector: selector{columns: terminalWidth(stdout)}}
+	r := &retryCommand{selector: selector{clock: lastFailure, columns: terminalWidth(stdout)}}
 	command := &cobra.Command{
 		Use: "retry [[SOURCE] ID]",
 		// Without the aliases, cobra would respond to "redeliver" by suggesting deliver, which sends test data.
 		Aliases: []string{"redeliver", "replay", "reprocess", "resend"},
-		Short:   "Retry dead letters, after you have fixed the cause",
+		Short:   "Retry dead letters and waiting messages, after a fix",
 		Long:    retryHelp,
 		Example: `  idempotency retry github 72d3162e-cc78-11e3-81ab-4c9367dc0958
 
@@ -64,7 +69,7 @@ func newRetry(stdout io.Writer) *cobra.Command {
 	r.addSelectionFlags(command)
 	command.Args = cobra.MatchAll(command.Args, r.checkRate)
 	flags := command.Flags()
-	flags.BoolVar(&r.force, "force", false, "also retry messages whose keys may have expired")
+	flags.BoolVar(&r.force, "force", false, "also retry messages whose keys may have expired, or one running event")
 	flags.IntVar(&r.rate, "rate", triage.DefaultRate, "schedule `N` messages per second, or with 0 all immediately")
 	return command
 }
@@ -103,14 +108,18 @@ func (r *retryCommand) plan(command *cobra.Command, args []string, db *gorm.DB) 
 	if err != nil {
 		return retryPlan{}, err
 	}
-	if t.tables.Inbox != nil && !errors.Is(t.tables.Inbox, store.ErrNoInbox) {
-		return retryPlan{}, r.unreadableInboxError(t.tables.Inbox)
+	if t.tables.HidesMessages() {
+		return retryPlan{}, t.tables.Inbox
 	}
 	failures, err := r.count(command, t, triage.Failures)
 	if err != nil {
 		return retryPlan{}, err
 	}
-	messages, err := r.count(command, t, triage.DeadLetters|triage.Waiting)
+	kinds := triage.Retryable
+	if r.force && t.event != nil {
+		kinds |= triage.Running
+	}
+	messages, err := r.count(command, t, kinds)
 	return retryPlan{target: t, messages: messages, failures: failures.Failures}, err
 }
 
@@ -121,7 +130,7 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 	if matched == 0 {
 		return triage.Counts{}, r.nothingToRetry(command.Context(), plan)
 	}
-	r.printMatches(command, plan.messages)
+	r.printMatches(command, plan.messages, describeCounts(plan.messages.Counts))
 	printNotes(command, r.planNotes(plan)...)
 
 	var skipped triage.Counts
@@ -130,9 +139,7 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 	}
 	retryable := matched - skipped.Expired
 	if r.dryRun {
-		if !r.json {
-			fmt.Fprintf(command.OutOrStdout(), "This would retry %s. Nothing was changed.\n", quantity(retryable, "message"))
-		}
+		r.printResultf(command, "This would retry %s. Nothing was changed.", quantity(retryable, "message"))
 		printNotes(command, r.spreadNote(retryable))
 		return skipped, expiredError(skipped.Expired)
 	}
@@ -145,12 +152,12 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 
 	done, err := r.retry(command, plan)
 	if err != nil {
-		return done, stoppedEarly(err, "retried", done)
+		return done, stoppedEarly(err, done.Total(), "retried at least "+describeCounts(done))
 	}
-	if !r.json {
-		fmt.Fprintf(command.OutOrStdout(), "Retried %s.\n", describeCounts(done))
+	r.printResultf(command, "Retried %s.", describeCounts(done))
+	if unchanged := matched - done.Total() - done.Expired; unchanged > 0 {
+		printNotes(command, "Skipped "+quantity(unchanged, "message")+" that changed after the count, or that an earlier retry makes due sooner.")
 	}
-	printNotes(command, changedMeanwhileNote(matched, done.Total()+done.Expired))
 	if done.Total() > 0 {
 		const workersNote = `The application's workers process the messages. To follow their progress, run "idempotency stats".`
 		printNotes(command, workersNote, r.spreadNote(done.Total()))
@@ -176,9 +183,15 @@ func (r *retryCommand) planNotes(plan retryPlan) []string {
 	switch {
 	case plan.event == nil && plan.failures > 0:
 		notes = append(notes, "The selection also matches "+describeFailuresWithoutPayload(plan.failures)+".")
-	case plan.event != nil && plan.event.isCommitted():
+	case plan.event != nil && plan.event.IsCommitted():
 		notes = append(notes, "This event has already been processed, so its handler will not run. A worker deletes a duplicate, "+
 			"and makes a different payload a dead letter again.")
+	}
+	if cancelled := plan.messages.Cancelled(); cancelled > 0 && plan.event == nil {
+		notes = append(notes, "This includes "+quantity(cancelled, "message")+" that an operator has cancelled. To omit those, select the others with --error.")
+	}
+	if plan.messages.Running > 0 {
+		notes = append(notes, "--force ends a worker's reservation. If that worker is still running, an external call may be made twice.")
 	}
 	if r.force && plan.messages.Expired > 0 {
 		notes = append(notes, fmt.Sprintf("--force includes %s whose key may have expired. If such an event has been processed, it is processed again.",
@@ -202,7 +215,7 @@ func (r *retryCommand) spreadNote(count int64) string {
 	if spread < noticeable {
 		return ""
 	}
-	return fmt.Sprintf("The retry is spread over %s, at %s per second (--rate), so that new messages do not queue behind it.",
+	return fmt.Sprintf("The retry is spread over %s, at %s per second (--rate). If the workers are slower, new messages wait behind it.",
 		formatDuration(spread), quantity(int64(r.rate), "message"))
 }
 
@@ -220,7 +233,7 @@ func (r *retryCommand) nothingToRetry(ctx context.Context, plan retryPlan) error
 	if plan.event != nil {
 		return cannotRetry(*plan.event)
 	}
-	if errors.Is(plan.tables.Inbox, store.ErrNoInbox) {
+	if plan.tables.LacksInbox() {
 		advice := resendAdvice
 		if plan.failures > 0 {
 			advice = "The selection matches " + describeFailuresWithoutPayload(plan.failures) + "."
@@ -240,26 +253,26 @@ func describeFailuresWithoutPayload(count int64) string {
 }
 
 // cannotRetry returns the reason why an event has neither a dead letter nor a waiting message.
-func cannotRetry(event eventRecord) error {
-	isRunning := func(message triage.Event) bool { return message.Running }
+func cannotRetry(event triage.Record) error {
 	switch {
-	case slices.ContainsFunc(event.messages, isRunning):
-		return fmt.Errorf("%v needs no retry: a worker has started an attempt. If that fails, the inbox retries it or makes it a dead letter", event.key)
-	case len(event.messages) > 0 && event.messages[0].State == triage.Dead:
-		return fmt.Errorf("nothing was changed, because %v has just been retried, redelivered or discarded", event.key)
-	case len(event.messages) > 0:
-		return fmt.Errorf("%v needs no retry: it is pending, and due at %s. "+
-			"If it stays pending after that, check that a process with a handler for its source calls Inbox.Run",
-			event.key, formatTime(event.messages[0].NextAttempt.UTC()))
-	case event.isCommitted():
+	case event.Has(triage.Running):
+		return fmt.Errorf("%v needs no retry: a worker has started an attempt. If that fails, the inbox retries it or makes it a dead letter. "+
+			"If the worker was killed, end its reservation with --force", event.Key)
+	case event.Has(triage.Retryable):
+		return fmt.Errorf("nothing was changed, because %v has just been retried, redelivered or discarded", event.Key)
+	case event.Has(triage.Due):
+		return fmt.Errorf("%v needs no retry: it is pending, and has been waiting for a worker since %s. "+
+			"If it stays pending, check that a process with a handler for its source calls Inbox.Run",
+			event.Key, formatTime(event.Messages[0].NextAttempt.UTC()))
+	case event.IsCommitted():
 		return fmt.Errorf("%v has already been processed: it %s. To reprocess it, revert its writes, delete its key with "+
-			`"idempotency forget", and have its sender send the event again`, event.key, event.outcome())
-	case event.holder != nil:
-		return fmt.Errorf("nothing was changed, because %v %s", event.key, event.outcome())
-	case isMismatch(*event.failure):
-		return fmt.Errorf("%v %s. The different payload that was rejected is not stored, so it cannot be retried", event.key, event.outcome())
+			`"idempotency forget", and have its sender send the event again`, event.Key, describeOutcome(event))
+	case event.Holder != nil:
+		return fmt.Errorf("nothing was changed, because %v %s", event.Key, describeOutcome(event))
+	case event.HasMismatch():
+		return fmt.Errorf("%v %s. The different payload that was rejected is not stored, so it cannot be retried", event.Key, describeOutcome(event))
 	}
-	return fmt.Errorf("%v cannot be retried: it failed outside the inbox, so no payload is stored. %s", event.key, resendAdvice)
+	return fmt.Errorf("%v cannot be retried: it failed outside the inbox, so no payload is stored. %s", event.Key, resendAdvice)
 }
 
 // retryResult is the JSON output of retry.
@@ -282,13 +295,14 @@ type retryResult struct {
 type retryCounts struct {
 	Dead    int64 `json:"dead_letters"`
 	Waiting int64 `json:"waiting_messages"`
+	Running int64 `json:"running_messages,omitempty"`
 }
 
 func (r *retryCommand) result(ctx context.Context, plan retryPlan, done triage.Counts, err error) retryResult {
 	return retryResult{
 		outcome:        r.outcomeOf(ctx, plan.messages, err),
-		Matched:        retryCounts{Dead: plan.messages.Dead, Waiting: plan.messages.Waiting},
-		Retried:        retryCounts{Dead: done.Dead, Waiting: done.Waiting},
+		Matched:        retryCounts{Dead: plan.messages.Dead, Waiting: plan.messages.Waiting, Running: plan.messages.Running},
+		Retried:        retryCounts{Dead: done.Dead, Waiting: done.Waiting, Running: done.Running},
 		SkippedExpired: done.Expired,
 		WithoutPayload: plan.failures,
 		SpreadSeconds:  triage.Spread(done.Total(), r.rate).Seconds(),

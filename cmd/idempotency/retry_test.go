@@ -243,3 +243,46 @@ func TestRetryHelpDoesNotSuggestTheTestTool(t *testing.T) {
 		t.Errorf("got status %d, want 0 and help that does not suggest deliver\n%s", status, &out)
 	}
 }
+
+func TestRetryOfAKilledWorkersMessage(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.add("shop", "bug", "reserved", "other", "overdue")
+		i.exec("UPDATE idempotency_keys_inbox SET running = true, attempts = 1, run_at = " + i.timeLiteral(time.Now().Add(time.Hour)))
+		i.backdate("run_at", "overdue")
+		i.run(
+			lookupCase{args: words("show", "overdue"), status: exitFailed, want: words("waiting for a worker")},
+			lookupCase{args: words("show", "overdue", "--json"), want: words(`"running": false`)},
+			lookupCase{args: words("retry", "overdue", "-y"), status: exitFailed, want: words("waiting for a worker")},
+			lookupCase{args: words("retry", "reserved", "-y"), status: exitFailed, want: words("end its reservation with --force")},
+			lookupCase{args: words("retry", "--all", "--force", "-y"), status: exitFailed, want: words("there are no dead letters or waiting messages")},
+			lookupCase{args: words("retry", "--source", "shop", "reserved", "--force", "-y"), want: words("made twice", "Retried 1 running message.")},
+		)
+		i.fixAndAssertEffects("reserved", "overdue")
+	})
+}
+
+func TestOutageIsNoticedAsOneCauseAndRecovered(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		ids := incidentIDs(3)
+		for n, id := range ids {
+			i.deliver("shop", "later: order "+strconv.Itoa(n)+": refused", id)
+		}
+		i.add("shop", "later", "new")
+		i.backdate("received_at", "new") // Only the age of a message that has failed counts.
+		runSteps(t, i.dsn, []step{{sql: durableCommits(t), args: "doctor", want: "Findings: 0"}})
+
+		i.backdate("received_at", ids[0])
+		runSteps(t, i.dsn, []step{
+			{args: "doctor", status: exitFindings, want: "WARNING  failing-messages|are failing: 3."},
+			{args: "stats", want: "are failing:\n\n       3  \"shop\"|idempotency list --pending"},
+			{args: "list --pending -n 1", want: "4 pending messages, by reason:\n  3  later: order <id>: refused\n  1  (no failed attempt)\n"},
+			{args: "retry --source shop --rate 0 -y", want: "Retried 3 waiting messages."},
+		})
+		i.fixAndAssertEffects(append(ids, "new")...)
+		runSteps(t, i.dsn, []step{{args: "doctor", want: "Findings: 0"}})
+	})
+}

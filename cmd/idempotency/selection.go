@@ -19,19 +19,31 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-// selectionHelp is the part of the help that retry and discard share.
-const selectionHelp = `Specify one event as for "idempotency show", or select events with --source,
+// selectionHelp returns the part of the help that retry, cancel and discard share.
+func selectionHelp(clock eventTime) string {
+	return `Specify one event as for "idempotency show", or select events with --source,
 --since, --until and --error. An event must match all of these flags. To select
 every event, pass --all. TIME is as for "idempotency list", and applies to the
-last failure.
+` + string(clock) + `.
 
 The command prints the count and the most frequent errors, and asks for
-confirmation; in a script, pass --yes. Events that fail after the count are not
-included. It works in batches. If it is interrupted, run it again.`
+confirmation; in a script, pass --yes. It omits the events whose ` + string(clock) + `
+is after the count. It works in batches. If it is interrupted, run it again.`
+}
 
-// selector is what retry and discard share: the arguments that select events, and the count that precedes a change.
+// eventTime names the time of an event to which --since and --until apply.
+type eventTime string
+
+const (
+	lastFailure eventTime = "last failure"
+	receipt     eventTime = "receipt"
+)
+
+// selector is what retry, cancel and discard share: the arguments that select events, and the count that precedes a change.
 type selector struct {
 	application
+
+	clock eventTime
 
 	source    string
 	since     period
@@ -65,8 +77,8 @@ func (s *selector) addSelectionFlags(command *cobra.Command) {
 	}
 	flags := command.Flags()
 	flags.Func("source", "select the events of the source `NAME`", setText(&s.source))
-	flags.Func("since", "select the events that last failed at or after `TIME`", setPeriod(&s.since))
-	flags.Func("until", "select the events that last failed at or before `TIME`", setPeriod(&s.until))
+	flags.Func("since", "select the events whose "+string(s.clock)+" is at or after `TIME`", setPeriod(&s.since))
+	flags.Func("until", "select the events whose "+string(s.clock)+" is at or before `TIME`", setPeriod(&s.until))
 	flags.Func("error", "select the events whose last error contains `TEXT`, in any case", setText(&s.errorText))
 	flags.BoolVar(&s.all, "all", false, "select every event")
 	flags.BoolVar(&s.dryRun, "dry-run", false, "print the count without changing anything")
@@ -105,24 +117,23 @@ func isFlagOf(command *cobra.Command, word string) bool {
 	return len(word) == len("-y") && word[0] == '-' && command.Flags().ShorthandLookup(word[1:]) != nil
 }
 
-// checkSelection requires either an event or a selection. If an ID could follow --source, an unset shell variable in its
-// place would select the whole source.
+// checkSelection requires either an event or a selection.
 func (s *selector) checkSelection(command *cobra.Command, args []string) error {
 	hasSince := !s.since.start.IsZero()
 	hasUntil := !s.until.end.IsZero()
-	hasSelection := s.all || s.source != "" || s.errorText != "" || hasSince || hasUntil
+	hasFilter := s.errorText != "" || hasSince || hasUntil
+	hasSelection := s.all || s.source != "" || hasFilter
 	switch {
 	case len(args) == 0 && !hasSelection:
 		return fmt.Errorf("%s requires an event, as [SOURCE] ID, or a selection: --source, --since, --until, --error or --all", command.Name())
 	case len(args) > 0 && s.all:
 		return fmt.Errorf("%s accepts an event or a selection, but got both %q and --all: remove one of them", command.Name(), args[0])
-	case len(args) > 0 && hasSelection:
+	case len(args) > 0 && hasFilter:
 		return fmt.Errorf("%[1]s accepts an event or a selection, but got both %[2]q and a selection: "+
 			`quote a value that contains spaces, or specify one event as in "idempotency %[1]s SOURCE ID"`, command.Name(), args[0])
-	case len(args) > 2:
-		return fmt.Errorf("%s accepts [SOURCE] ID, but got %d arguments: quote an ID that contains spaces", command.Name(), len(args))
 	case len(args) > 0:
-		return checkKeyArgs(args)
+		_, err := keyOfArgs(command, s.source, args)
+		return err
 	case hasSince && hasUntil && !s.until.end.After(s.since.start):
 		return fmt.Errorf("--until (%s) must be later than --since (%s)", formatTime(s.until.start.UTC()), formatTime(s.since.start.UTC()))
 	}
@@ -135,7 +146,7 @@ type target struct {
 	selection triage.Selection
 
 	// event is nil unless the command line specifies one event.
-	event *eventRecord
+	event *triage.Record
 
 	tables triage.Tables
 }
@@ -154,45 +165,42 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 		return target{selection: selection, tables: tables}, nil
 	}
 
-	typed := store.Key{EventID: args[len(args)-1]}
-	if len(args) == 2 {
-		typed.Source = args[0]
-	}
+	typed, _ := keyOfArgs(command, s.source, args) // checkSelection has reported any error.
 	event, err := s.findOneEvent(command, db, typed, tables)
 	if err != nil {
 		return target{}, err
 	}
-	if event.key.EventID != typed.EventID {
-		printNotes(command, fmt.Sprintf("The ID %q is stored as %v.", typed.EventID, event.key))
+	if event.Key.EventID != typed.EventID {
+		printNotes(command, fmt.Sprintf("The ID %q is stored as %v.", typed.EventID, event.Key))
 	}
-	selection := triage.Selection{Source: event.key.Source, EventID: event.key.EventID}
+	selection := triage.Selection{Source: event.Key.Source, EventID: event.Key.EventID}
 	return target{selection: selection, event: &event, tables: tables}, nil
 }
 
 // findOneEvent returns the event that show would print. If there are several, it prints the command for each.
-func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store.Key, tables triage.Tables) (eventRecord, error) {
+func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store.Key, tables triage.Tables) (triage.Record, error) {
 	events, err := s.findExact(db, typed)
 	if err != nil {
-		return eventRecord{}, err
+		return triage.Record{}, err
 	}
 	if len(events) == 0 {
 		search, err := s.searchID(db, typed)
 		if err != nil {
-			return eventRecord{}, err
+			return triage.Record{}, err
 		}
 		if len(search.matches) == 0 {
-			return eventRecord{}, s.unknownEvent(command, search, tables)
+			return triage.Record{}, s.unknownEvent(command, search, tables)
 		}
 		if search.truncated || search.inboxTruncated {
 			s.printCommands(command, command.Name(), search.matches)
-			return eventRecord{}, fmt.Errorf("nothing was changed, because the search was incomplete, and the ID %q may match more events: "+
+			return triage.Record{}, fmt.Errorf("nothing was changed, because the search was incomplete, and the ID %q may match more events: "+
 				"specify the source and the full stored ID, as above", typed.EventID)
 		}
 		events = search.matches
 	}
 	if len(events) > 1 {
 		s.printCommands(command, command.Name(), events)
-		return eventRecord{}, fmt.Errorf("nothing was changed, because the ID %q matches several events: run one of the commands above", typed.EventID)
+		return triage.Record{}, fmt.Errorf("nothing was changed, because the ID %q matches several events: run one of the commands above", typed.EventID)
 	}
 	return events[0], nil
 }
@@ -207,7 +215,7 @@ func (s *selector) unknownEvent(command *cobra.Command, search idSearch, tables 
 		}
 	}
 	advice := `A discarded event leaves no record. To see what has failed, run "idempotency list --failed"`
-	if errors.Is(tables.Inbox, store.ErrNoInbox) {
+	if tables.LacksInbox() {
 		advice = fmt.Sprintf("There are no dead letters, because the inbox table %s does not exist. %s", s.table.Inbox(), advice)
 	}
 	return fmt.Errorf("nothing was changed: %w %s", s.notFound(command, search), advice)
@@ -241,7 +249,8 @@ func (s *selector) emptySelection(ctx context.Context, wanted string) error {
 	if criteria == "" {
 		return fmt.Errorf("nothing was changed, because there are no %s", wanted)
 	}
-	return fmt.Errorf(`nothing was changed, because there are no %s %s. To see what has failed, run "idempotency list --failed"`, wanted, criteria)
+	return fmt.Errorf(`nothing was changed, because there are no %s %s. `+
+		`To see what there is, run "idempotency list --failed" or "idempotency list --pending"`, wanted, criteria)
 }
 
 // describeCriteria returns the flags as a phrase that follows a noun, or "" if they select everything.
@@ -254,10 +263,10 @@ func (s *selector) describeCriteria() string {
 		criteria = append(criteria, fmt.Sprintf("an error that contains %q", s.errorText))
 	}
 	if !s.since.start.IsZero() {
-		criteria = append(criteria, "a last failure since "+formatTime(s.since.start.UTC()))
+		criteria = append(criteria, "a "+string(s.clock)+" since "+formatTime(s.since.start.UTC()))
 	}
 	if !s.until.end.IsZero() {
-		criteria = append(criteria, "a last failure before "+formatTime(s.until.end.UTC()))
+		criteria = append(criteria, "a "+string(s.clock)+" before "+formatTime(s.until.end.UTC()))
 	}
 	if len(criteria) == 0 {
 		return ""
@@ -265,67 +274,28 @@ func (s *selector) describeCriteria() string {
 	return "with " + strings.Join(criteria, " and ")
 }
 
-// maxShownErrors is how many of the most frequent errors precede a confirmation.
-const maxShownErrors = 5
-
-// printMatches prints what a command has counted, unless its output is JSON.
-func (s *selector) printMatches(command *cobra.Command, summary triage.Summary) {
+// printMatches prints what a command has counted, unless its output is JSON. total describes the events of the summary.
+func (s *selector) printMatches(command *cobra.Command, summary triage.Summary, total string) {
 	if s.json {
 		return
 	}
 	out := command.OutOrStdout()
-	fmt.Fprintf(out, "Found %s:\n", describeCounts(summary.Counts))
-	countWidth := len(humanize.Comma(summary.Total())) + columnGap
-	printLine := func(count int64, text string) {
-		fmt.Fprintf(out, "%*s  %s\n", countWidth, humanize.Comma(count), wrapIndented(text, countWidth+columnGap, s.columns))
-	}
-	others := summary.Total()
-	advice := ""
-	for _, group := range largestGroups(summary) {
-		printLine(group.Count, describeSources(group.Sources)+": "+truncate(sanitize.Line(group.Reason), maxReasonWidth))
-		others -= group.Count
-		if group.TextOmitted {
-			advice = omittedTextAdvice
-		}
-	}
-	if others > 0 {
-		printLine(others, "with other errors")
-	}
+	fmt.Fprintf(out, "Found %s:\n", total)
+	printGroups(out, s.columns, summary, maxConfirmedGroups, func(group triage.Group) string {
+		return describeSources(group.Sources) + ": " + groupLabel(group)
+	})
 	fmt.Fprintln(out)
-	printNotes(command, advice) // It also flushes: the count must appear before the question and the progress.
+	printNotes(command) // This flushes: the count must appear before the question and the progress.
+	if slices.ContainsFunc(summary.Groups, omitsText) {
+		printNotes(command, omittedTextAdvice)
+	}
 }
 
-func largestGroups(summary triage.Summary) []triage.Group {
-	return summary.Groups[:min(len(summary.Groups), maxShownErrors)]
-}
-
-func describeSources(sources []string) string {
-	const maxNamed = 3
-	var names []string
-	for _, source := range sources[:min(len(sources), maxNamed)] {
-		names = append(names, sanitize.ShellWord(source))
+// printResultf prints a line, unless the output is JSON.
+func (s *selector) printResultf(command *cobra.Command, format string, args ...any) {
+	if !s.json {
+		fmt.Fprintf(command.OutOrStdout(), format+"\n", args...)
 	}
-	if len(sources) > maxNamed {
-		return strings.Join(names, ", ") + " and more"
-	}
-	return strings.Join(names, ", ")
-}
-
-// describeCounts returns a phrase such as "3 dead letters and 1 failure".
-func describeCounts(counts triage.Counts) string {
-	var parts []string
-	add := func(count int64, noun string) {
-		if count > 0 {
-			parts = append(parts, quantity(count, noun))
-		}
-	}
-	add(counts.Dead, "dead letter")
-	add(counts.Waiting, "waiting message")
-	add(counts.Failures, "failure")
-	if len(parts) == 0 {
-		return "nothing"
-	}
-	return strings.Join(parts, " and ")
 }
 
 // confirmChange asks the user to agree to a consequence, unless --yes is set.
@@ -341,25 +311,16 @@ func (s *selector) confirmChange(command *cobra.Command, consequence string) err
 	return err
 }
 
-// stoppedEarly returns the error of a change that has stopped after some of its batches. verb is in the past tense.
-// The last batch may have committed although its result was lost.
-func stoppedEarly(err error, verb string, done triage.Counts) error {
-	if done.Total() == 0 {
+// stoppedEarly returns the error of a change that has stopped after some of its batches. result describes the changed
+// events, as in "retried at least 3 dead letters": the last batch may have committed although its result was lost.
+func stoppedEarly(err error, changed int64, result string) error {
+	if changed == 0 {
 		return fmt.Errorf("stopped in the first batch: %w. To continue, run the command again", err)
 	}
-	return fmt.Errorf("%w. The command has %s at least %s. To continue, run the command again", err, verb, describeCounts(done))
+	return fmt.Errorf("%w. The command has %s. To continue, run the command again", err, result)
 }
 
-// changedMeanwhileNote explains why a command has reached fewer events than it counted. It returns "" if it has not.
-func changedMeanwhileNote(counted, reached int64) string {
-	if reached >= counted {
-		return ""
-	}
-	return fmt.Sprintf("Skipped %s that changed after the count, for example because of a redelivery or another operator.",
-		quantity(counted-reached, "event"))
-}
-
-// outcome is the part of the JSON output that retry and discard share.
+// outcome is the part of the JSON output that retry, cancel and discard share.
 type outcome struct {
 	DryRun      bool `json:"dry_run"`
 	Interrupted bool `json:"interrupted"`
@@ -380,7 +341,7 @@ type errorCount struct {
 func (s *selector) outcomeOf(ctx context.Context, summary triage.Summary, err error) outcome {
 	o := outcome{DryRun: s.dryRun, Interrupted: err != nil && ctx.Err() != nil, Errors: []errorCount{}}
 	o.Failed = err != nil && !o.Interrupted
-	for _, group := range largestGroups(summary) {
+	for _, group := range largestGroups(summary, maxConfirmedGroups) {
 		o.Errors = append(o.Errors, errorCount{Error: group.Reason, Count: group.Count, Sources: group.Sources})
 	}
 	return o

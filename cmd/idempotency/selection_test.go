@@ -252,8 +252,8 @@ func TestCountListsTheMostFrequentErrorsAsText(t *testing.T) {
 	forRetryAndDiscard(t, func(i *incident, command string) {
 		i.deliver("shop", "bad \x1b[2J name\nstack", "a", "b")
 		i.deliver("stripe", "bad \x1b[2J name\nother stack", "c")
-		for _, id := range incidentIDs(6) {
-			i.deliver("shop", "no order for "+id, id)
+		for n, id := range incidentIDs(6) {
+			i.deliver("shop", fmt.Sprint("no order: status ", 400+n), id)
 		}
 		i.run(
 			lookupCase{
@@ -294,11 +294,14 @@ func TestRetryAndDiscardOnCitus(t *testing.T) {
 	i.deliver("github", "bug", "guid 1", "fixable")
 	i.deliver("shop", "spam", "junk")
 	i.addFailure("shop", "direct", "timeout")
+	i.add("stripe", "good", "released")
 	i.run(
+		lookupCase{args: words("cancel", "--since", "1h", "--yes"), want: words("Cancelled 1 message.")},
+		lookupCase{args: words("retry", "--error", "cancelled", "--yes"), want: words("Retried 1 dead letter.")},
 		lookupCase{args: words("retry", "guid", "--yes"), want: words("Retried 1 dead letter.")},
 		lookupCase{args: words("retry", "--error", "BUG", "--yes"), want: words("Retried 1 dead letter.")},
 		lookupCase{args: words("discard", "--all", "--yes"), want: words("Discarded 1 dead letter and 1 failure.")},
 	)
-	i.fixAndAssertEffects("guid 1", "fixable")
+	i.fixAndAssertEffects("guid 1", "fixable", "released")
 	i.assertState(incidentState{})
 }

@@ -8,15 +8,16 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // printCommands prints to stderr the command line that applies a subcommand to each event. The lines are not wrapped,
 // so that they can be pasted.
-func (a *application) printCommands(command *cobra.Command, subcommand string, events []eventRecord) {
+func (a *application) printCommands(command *cobra.Command, subcommand string, events []triage.Record) {
 	stderr := command.ErrOrStderr()
 	for _, event := range events {
-		comment := "  # This event " + sanitize.Line(event.outcomeWithReason())
-		fmt.Fprintf(stderr, "\n%s\n  %s\n", truncate(comment, terminalWidth(stderr)), a.commandLine(subcommand, event.key))
+		comment := "  # This event " + sanitize.Line(outcomeWithReason(event))
+		fmt.Fprintf(stderr, "\n%s\n  %s\n", truncate(comment, terminalWidth(stderr)), a.commandLine(subcommand, event.Key))
 	}
 	fmt.Fprintln(stderr)
 	printDSNReminder(command)

@@ -13,6 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 const showHelp = `Show an event's state, its attempts and last error, and its stored response.
@@ -110,18 +111,15 @@ func (s *showCommand) setSource(text string) error {
 	return nil
 }
 
-func (s *showCommand) checkArgs(_ *cobra.Command, args []string) error {
+func (s *showCommand) checkArgs(command *cobra.Command, args []string) error {
 	switch {
 	case len(args) == 0:
 		return errors.New("show requires an event ID, optionally preceded by its source")
-	case len(args) > 2:
-		return fmt.Errorf("show accepts [SOURCE] ID, but got %d arguments: quote an ID that contains spaces", len(args))
-	case len(args) == 2 && s.source != "" && s.source != args[0]:
-		return fmt.Errorf("the source is given twice, as %q and %q: quote an ID that contains spaces", s.source, args[0])
 	case s.showsPayload && s.bodyFile != "":
 		return errors.New("--payload and --body cannot be combined: --payload prints a stored payload, and --body compares a file")
 	}
-	return checkKeyArgs(args)
+	_, err := keyOfArgs(command, s.source, args)
+	return err
 }
 
 // checkKeyArgs rejects a blank SOURCE or ID, which usually comes from an unset shell variable.
@@ -136,10 +134,7 @@ func checkKeyArgs(args []string) error {
 }
 
 func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) error {
-	typed := store.Key{Source: s.source, EventID: args[len(args)-1]}
-	if len(args) == 2 {
-		typed.Source = args[0]
-	}
+	typed, _ := keyOfArgs(command, s.source, args) // checkArgs has reported any error.
 	body, err := readPayload(command.InOrStdin(), s.bodyFile)
 	if err != nil {
 		return fmt.Errorf("--body: %w", err)
@@ -151,7 +146,7 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 	}
 	if len(events) > 0 {
 		err := s.showExact(command, events, typed)
-		if !slices.ContainsFunc(events, eventRecord.isCommitted) {
+		if !slices.ContainsFunc(events, triage.Record.IsCommitted) {
 			s.suggestCommitted(command, db, typed)
 		}
 		return err
@@ -175,12 +170,12 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 	}
 	match := search.matches[0]
 	err = s.showEvent(command, match)
-	printNotes(command, fmt.Sprintf("The ID %q is stored as %v.", typed.EventID, match.key))
+	printNotes(command, fmt.Sprintf("The ID %q is stored as %v.", typed.EventID, match.Key))
 	printNotes(command, gaps...)
 	if err != nil || s.showsPayload {
 		return err
 	}
-	return match.requireCommitted()
+	return requireCommitted(match)
 }
 
 // subcommand returns the words that repeat this command for another key.
@@ -199,9 +194,9 @@ func (s *showCommand) suggestCommitted(command *cobra.Command, db *gorm.DB, type
 		printNotes(command, "The search for other keys with this ID failed: "+err.Error())
 		return
 	}
-	var committed []eventRecord
+	var committed []triage.Record
 	for _, match := range search.matches {
-		if match.isCommitted() {
+		if match.IsCommitted() {
 			committed = append(committed, match)
 		}
 	}
@@ -212,7 +207,7 @@ func (s *showCommand) suggestCommitted(command *cobra.Command, db *gorm.DB, type
 }
 
 // showExact prints the events whose stored ID is the one that the user typed.
-func (s *showCommand) showExact(command *cobra.Command, events []eventRecord, typed store.Key) error {
+func (s *showCommand) showExact(command *cobra.Command, events []triage.Record, typed store.Key) error {
 	limitNote, err := s.sourceLimitNote(command.Context(), typed.Source)
 	if err != nil {
 		return err
@@ -240,15 +235,15 @@ func (s *showCommand) showExact(command *cobra.Command, events []eventRecord, ty
 
 // showEvent prints one event, and compares its digest with --body. An event without a committed key is an error, except
 // in plain JSON output, where scripts rely on exit status 0.
-func (s *showCommand) showEvent(command *cobra.Command, event eventRecord) error {
-	if len(event.messages) == maxFoundMessages {
-		defer printNotes(command, fmt.Sprintf("Only %d of this event's messages were read. It may have more.", maxFoundMessages))
+func (s *showCommand) showEvent(command *cobra.Command, event triage.Record) error {
+	if len(event.Messages) == triage.MaxMessagesOfEvent {
+		defer printNotes(command, fmt.Sprintf("Only %d of this event's messages were read. It may have more.", triage.MaxMessagesOfEvent))
 	}
 	if s.showsPayload {
 		return s.showPayloads(command, event)
 	}
 	d := s.describe(event)
-	if s.bodyFile != "" && event.isCommitted() {
+	if s.bodyFile != "" && event.IsCommitted() {
 		return s.showComparison(command, event, d)
 	}
 	if err := s.printEvent(command, event, d); err != nil {
@@ -260,10 +255,10 @@ func (s *showCommand) showEvent(command *cobra.Command, event eventRecord) error
 	case s.json:
 		return nil
 	}
-	return event.requireCommitted()
+	return requireCommitted(event)
 }
 
-func (s *showCommand) showComparison(command *cobra.Command, event eventRecord, d *description) error {
+func (s *showCommand) showComparison(command *cobra.Command, event triage.Record, d *description) error {
 	comparison, err := comparePayload(d, s.body)
 	if err != nil {
 		return fmt.Errorf("--body: %w", err)
@@ -276,7 +271,7 @@ func (s *showCommand) showComparison(command *cobra.Command, event eventRecord, 
 	return comparison.err
 }
 
-func (s *showCommand) printEvent(command *cobra.Command, event eventRecord, d *description) error {
+func (s *showCommand) printEvent(command *cobra.Command, event triage.Record, d *description) error {
 	hiddenMessages := s.hiddenMessagesNote(command.Context())
 	defer printNotes(command, hiddenMessages)
 	if s.json {

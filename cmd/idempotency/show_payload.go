@@ -31,20 +31,20 @@ type messagePayload struct {
 }
 
 // showPayloads is showEvent with --payload. It succeeds if it prints a payload, whatever the event's state.
-func (s *showCommand) showPayloads(command *cobra.Command, event eventRecord) error {
+func (s *showCommand) showPayloads(command *cobra.Command, event triage.Record) error {
 	ctx := command.Context()
 	out := command.OutOrStdout()
-	if len(event.messages) == 0 {
+	if len(event.Messages) == 0 {
 		return s.noPayloadError(ctx, event)
 	}
 	printsExactBytes := !s.json && !s.toTerminal
-	if printsExactBytes && len(event.messages) > 1 {
+	if printsExactBytes && len(event.Messages) > 1 {
 		return fmt.Errorf("%v has %d messages, so there is no single payload to write: add --json, and decode the one that you need from %q",
-			event.key, len(event.messages), ".messages[].payload.raw")
+			event.Key, len(event.Messages), ".messages[].payload.raw")
 	}
 
 	d := s.describe(event)
-	for i, message := range event.messages {
+	for i, message := range event.Messages {
 		payload, err := s.loadPayload(ctx, message)
 		if err != nil {
 			return err
@@ -68,12 +68,12 @@ func (s *showCommand) showPayloads(command *cobra.Command, event eventRecord) er
 	return nil
 }
 
-func (s *showCommand) noPayloadError(ctx context.Context, event eventRecord) error {
+func (s *showCommand) noPayloadError(ctx context.Context, event triage.Record) error {
 	if problem := s.inboxProblem(ctx); problem != "" {
 		return errors.New("the payload cannot be shown, because " + problem)
 	}
 	return fmt.Errorf("no payload is stored: %v %s. Only package inbox stores payloads, until their events are processed or discarded",
-		event.key, event.outcome())
+		event.Key, describeOutcome(event))
 }
 
 func (s *showCommand) loadPayload(ctx context.Context, message triage.Event) (*messagePayload, error) {

@@ -19,19 +19,19 @@ import (
 )
 
 // printEventTable prints one row for each event.
-func printEventTable(out io.Writer, columns int, events []eventRecord) {
+func printEventTable(out io.Writer, columns int, events []triage.Record) {
 	rows := [][]string{keyTableHeader}
 	for _, event := range events {
-		if event.row == nil {
-			rows = append(rows, []string{"", sanitize.Line(event.key.Source), sanitize.Line(event.key.EventID), event.outcomeWithReason()})
+		if event.Row == nil {
+			rows = append(rows, []string{"", sanitize.Line(event.Key.Source), sanitize.Line(event.Key.EventID), outcomeWithReason(event)})
 			continue
 		}
 		rows = append(rows, keyRow(store.KeySummary{
-			Key:        event.key,
-			ClaimedAt:  event.row.ClaimedAt.UTC(),
-			Complete:   event.row.CompletedAt != nil,
-			Status:     event.row.ResponseStatus,
-			BodyPrefix: event.row.ResponseRaw,
+			Key:        event.Key,
+			ClaimedAt:  event.Row.ClaimedAt.UTC(),
+			Complete:   event.Row.CompletedAt != nil,
+			Status:     event.Row.Status,
+			BodyPrefix: event.Row.Body,
 		}))
 	}
 	printRows(out, columns, rows)
@@ -48,30 +48,30 @@ type field struct {
 
 // printDetails prints the same fields for an event in any state. Its other messages and failures follow, and then its
 // response body.
-func printDetails(out io.Writer, columns int, event eventRecord, d *description) error {
-	others := event.unresolved()
+func printDetails(out io.Writer, columns int, event triage.Record, d *description) error {
+	others := event.Unresolved()
 	var current triage.Event
-	isCurrent := len(others) > 0 && !event.isCommitted() && (event.holder == nil || others[0].State != triage.Dead)
+	isCurrent := len(others) > 0 && !event.IsCommitted() && (event.Holder == nil || others[0].State != triage.Dead)
 	if isCurrent {
 		current = others[0]
 		others = others[1:]
 	}
 	printFields(out, columns, slices.Concat(
 		[]field{
-			{name: "event", value: fmt.Sprintf("%q of source %q", event.key.EventID, event.key.Source), isCopied: true},
+			{name: "event", value: fmt.Sprintf("%q of source %q", event.Key.EventID, event.Key.Source), isCopied: true},
 			{name: "state", value: stateLine(event)},
 		},
 		attemptFields(current),
-		keyFields(event.row, d),
+		keyFields(event.Row, d),
 	))
 	for _, other := range others {
 		fmt.Fprintln(out)
 		printFields(out, columns, append([]field{{name: "also", value: otherStateLine(other)}}, attemptFields(other)...))
 	}
-	if event.row == nil {
+	if event.Row == nil {
 		return nil
 	}
-	return printBody(out, event.row.ResponseRaw)
+	return printBody(out, event.Row.Body)
 }
 
 // printFields indents every line of a value, so that an error's text cannot pass for another field.
@@ -86,18 +86,18 @@ func printFields(out io.Writer, columns int, fields []field) {
 	}
 }
 
-func stateLine(event eventRecord) string {
-	switch event.state() {
-	case stateProcessed:
+func stateLine(event triage.Record) string {
+	switch event.State() {
+	case triage.Processed:
 		return "processed"
-	case stateInFlight:
-		return "in flight: its key is held by " + sanitize.Line(event.holder.Description)
+	case triage.InFlight:
+		return "in flight: its key is held by " + sanitize.Line(event.Holder.Description)
 	case triage.Pending:
 		return "pending"
 	case triage.Dead:
 		return "dead letter"
 	}
-	if isMismatch(*event.failure) {
+	if event.HasMismatch() {
 		return "failed: an earlier payload was processed, and its key has been deleted"
 	}
 	return "failed"
@@ -109,7 +109,7 @@ func otherStateLine(other triage.Event) string {
 		return "a pending message"
 	case other.State == triage.Dead:
 		return "a dead letter"
-	case isMismatch(other):
+	case other.IsMismatch():
 		return "a rejected delivery"
 	}
 	return "a failed delivery outside the inbox"
@@ -142,7 +142,7 @@ func errorLines(event triage.Event) string {
 	text := event.Error
 	if event.TextOmitted() {
 		text = event.Reason() + " (text not stored)"
-	} else if isMismatch(event) {
+	} else if event.IsMismatch() {
 		text = displayReason(text)
 	}
 	return strings.ReplaceAll(strings.TrimSpace(sanitize.Text(text)), "\t", "  ")
@@ -154,7 +154,7 @@ func retryLine(event triage.Event) string {
 	switch {
 	case event.State == "":
 		return ""
-	case isMismatch(event):
+	case event.IsMismatch():
 		return "none: a redelivery is rejected while the key exists, and reprocesses the event once it is gone"
 	case event.State == triage.Failed:
 		return "only by redelivery, because no payload is stored"
@@ -162,23 +162,18 @@ func retryLine(event triage.Event) string {
 		return "none scheduled; " + forced
 	case event.State == triage.Dead:
 		return "none scheduled"
-	case isRunning(event):
+	case event.IsRunning():
 		return "an attempt is running, and is reserved until " + event.NextAttempt.UTC().Format(time.RFC3339)
 	case event.Expired:
 		return "becomes a dead letter at " + timeLine(event.NextAttempt) + "; " + forced
-	case event.NextAttempt.After(time.Now()):
+	case event.Kind == triage.Waiting:
 		return "at " + timeLine(event.NextAttempt)
 	}
 	return "waiting for a worker since " + timeLine(event.NextAttempt)
 }
 
-// isRunning is false once the reservation is over, as it is after a worker has crashed.
-func isRunning(message triage.Event) bool {
-	return message.Running && message.NextAttempt.After(time.Now())
-}
-
 // keyFields describes a committed key. The values are empty if key is nil.
-func keyFields(key *idempotency.IdempotencyKey, d *description) []field {
+func keyFields(key *store.Record, d *description) []field {
 	var claimed, expires, sum, response string
 	if key != nil {
 		claimed = timeLine(key.ClaimedAt)
@@ -198,22 +193,22 @@ func keyFields(key *idempotency.IdempotencyKey, d *description) []field {
 		fields = append(fields, field{name: "--body", value: comparison})
 	}
 	fields = append(fields, field{name: "response", value: response})
-	if key != nil && key.ResponseHeader != nil {
-		fields = append(fields, field{name: "header", value: printable(key.ResponseHeader)})
+	if key != nil && key.Header != nil {
+		fields = append(fields, field{name: "header", value: printable(key.Header)})
 	}
 	return fields
 }
 
 // responseLine describes what a duplicate of the event receives.
-func responseLine(key *idempotency.IdempotencyKey) string {
+func responseLine(key *store.Record) string {
 	switch {
 	case key.CompletedAt == nil:
 		return "none: other code inserted this key and left it incomplete, so every delivery is rejected as in flight"
-	case key.ResponseStatus == nil:
+	case key.Status == nil:
 		return "none stored: duplicates receive 200 with no body"
 	}
-	status := int(*key.ResponseStatus)
-	return fmt.Sprintf("%d %s, %s", status, http.StatusText(status), humanize.Bytes(uint64(len(key.ResponseRaw))))
+	status := int(*key.Status)
+	return fmt.Sprintf("%d %s, %s", status, http.StatusText(status), humanize.Bytes(uint64(len(key.Body))))
 }
 
 // printBody prints a response body, indented if it is JSON.
@@ -226,8 +221,8 @@ func printBody(out io.Writer, body []byte) error {
 }
 
 // printNextSteps tells the user what to do about an event's messages and failures.
-func (s *showCommand) printNextSteps(command *cobra.Command, event eventRecord) {
-	unresolved := event.unresolved()
+func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record) {
+	unresolved := event.Unresolved()
 	var notes []string
 	if slices.ContainsFunc(unresolved, triage.Event.TextOmitted) {
 		notes = append(notes, omittedTextAdvice)
@@ -235,30 +230,32 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event eventRecord) 
 	if slices.ContainsFunc(unresolved, isStalled) {
 		notes = append(notes, stalledAdvice)
 	}
-	if event.state() == triage.Failed && !isMismatch(*event.failure) {
+	if event.State() == triage.Failed && !event.HasMismatch() {
 		notes = append(notes, "Fix the cause, then have the webhook provider, queue or client send the event again.")
 	}
 	printNotesApart(command, notes...)
 
 	var suggestions []suggestion
 	suggest := func(purpose, subcommand string) {
-		suggestions = append(suggestions, suggestion{purpose: purpose, line: s.commandLine(subcommand, event.key)})
+		suggestions = append(suggestions, suggestion{purpose: purpose, line: s.commandLine(subcommand, event.Key)})
 	}
-	if len(event.messages) > 0 && !s.showsPayload {
+	if len(event.Messages) > 0 && !s.showsPayload {
 		suggest("See the payload", "show --payload")
 	}
-	retryable := slices.DeleteFunc(slices.Clone(event.messages), func(m triage.Event) bool { return !isRetryable(m) })
+	retryable := slices.DeleteFunc(slices.Clone(event.Messages), func(m triage.Event) bool { return m.Kind&triage.Retryable == 0 })
 	switch {
-	case len(retryable) == 0 || event.isCommitted() || event.holder != nil:
+	case len(retryable) == 0 || event.IsCommitted() || event.Holder != nil:
 	case slices.ContainsFunc(retryable, needsForce):
 		suggest("Check that the event was never processed, fix the cause, then retry it", "retry --force")
 	default:
 		suggest("Fix the cause, then retry the event", "retry")
 	}
-	isDiscardable := func(e triage.Event) bool { return e.State != triage.Pending }
+	if event.Has(triage.Cancellable) && !event.IsCommitted() {
+		suggest("If the message must not run, cancel it", "cancel")
+	}
 	switch {
-	case !slices.ContainsFunc(unresolved, isDiscardable) || event.holder != nil:
-	case event.isCommitted():
+	case !event.Has(triage.Discardable) || event.Holder != nil:
+	case event.IsCommitted():
 		suggest("A retry cannot change a processed event. If the other delivery is not needed, discard it", "discard")
 	default:
 		suggest("If the event is not needed, or was settled by hand, discard it", "discard")
@@ -268,14 +265,6 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event eventRecord) 
 
 const stalledAdvice = "Workers are not keeping up, or none is running. Check that a process calls Inbox.Run with a handler for the source."
 
-func isStalled(message triage.Event) bool {
-	return message.State == triage.Pending && time.Since(message.NextAttempt) > triage.StalledAfter
-}
-
-// isRetryable reports whether the retry command would change a message.
-func isRetryable(message triage.Event) bool {
-	isWaiting := !message.Running && message.Attempts > 0 && message.NextAttempt.After(time.Now())
-	return message.State == triage.Dead || isWaiting
-}
+func isStalled(message triage.Event) bool { return message.Stalled }
 
 func needsForce(message triage.Event) bool { return message.Expired }

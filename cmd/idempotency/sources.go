@@ -2,14 +2,12 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // maxNamedSources is how many known sources a message lists.
@@ -21,7 +19,7 @@ func (a *application) unknownSourceProblem(ctx context.Context, source string) (
 	if source == "" {
 		return "", nil
 	}
-	inUse, err := a.hasEvents(ctx, source) // The list of known sources is slower, and may be incomplete.
+	inUse, err := a.triage.HasEvents(ctx, source) // The list of known sources is slower, and may be incomplete.
 	if err != nil || inUse {
 		return "", err
 	}
@@ -57,27 +55,6 @@ func (a *application) knownSources(ctx context.Context) ([]string, error) {
 	}
 	slices.Sort(sources)
 	return slices.Compact(sources), nil
-}
-
-// hasEvents reports whether a source has a key, an unresolved failure or a message.
-func (a *application) hasEvents(ctx context.Context, source string) (bool, error) {
-	filter := store.Filter{Source: source, Limit: 1}
-	page, keysErr := a.admin.ListKeys(ctx, filter)
-	failures, failuresErr := a.accessibleFailures(ctx, filter)
-	hasOlderKeys := !page.SearchedBackTo.IsZero() // ListKeys stops early only in a source that has many keys.
-	found := len(page.Keys) > 0 || hasOlderKeys || len(failures) > 0
-	if err := errors.Join(keysErr, failuresErr); found || err != nil {
-		return found, err
-	}
-
-	tables, err := a.triage.Tables(ctx)
-	if err != nil || tables.Inbox != nil {
-		return false, err
-	}
-	selection := triage.Selection{Kinds: triage.DeadLetters, Source: source}
-	dead, deadErr := a.triage.List(ctx, selection, triage.Cursor{}, 1)
-	pending, pendingErr := a.triage.ListPending(ctx, selection, 1)
-	return len(dead.Events) > 0 || len(pending.Events) > 0, errors.Join(deadErr, pendingErr)
 }
 
 // sourceLimitNote returns a warning if source is empty, and the table has more sources than a lookup by ID covers.

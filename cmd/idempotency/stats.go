@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,8 +28,8 @@ func newStats() *cobra.Command {
 		Short: "Count keys, failures and messages per source",
 		Long: `Show the number of keys per source, and their disk usage. Then show each
 source's unresolved failures, pending messages and dead letters, with the age
-of the oldest. It stops counting messages at about 100,000, and marks a lower
-bound with "+".
+of the oldest, and how many of the pending messages are failing. It stops
+counting messages at about 100,000, and marks a lower bound with "+".
 
 On PostgreSQL, this reads at most about 128 MiB of keys. For a larger table
 their counts are estimates, and a source with few keys may be missing. On MySQL
@@ -46,7 +45,7 @@ and SQLite it counts every key, so it takes longer as the table grows.`,
 			if err != nil {
 				return err
 			}
-			backlog, err := a.readBacklog(ctx)
+			backlog, err := a.triage.Backlog(ctx)
 			if err != nil {
 				return err
 			}
@@ -91,41 +90,11 @@ func (a *application) printStatsText(out io.Writer, stats store.Stats) error {
 	return columns.Flush()
 }
 
-// readBacklog counts the events that have not been processed, in the form that doctor reports. If the count fails, both
-// tables are reported as unreadable, so that the statistics of the keys are still printed.
-func (a *application) readBacklog(ctx context.Context) (doctor.Backlog, error) {
-	counted, err := a.triage.Backlog(ctx)
-	if ctx.Err() != nil {
-		return doctor.Backlog{}, ctx.Err()
-	}
-	backlog := doctor.Backlog{
-		FailuresTable: tableStatus(cmp.Or(err, counted.Tables.Failures)),
-		InboxTable:    tableStatus(cmp.Or(err, counted.Tables.Inbox)),
-	}
-	if errors.Is(counted.Tables.Failures, store.ErrSchema) { // That error does not say which table is missing.
-		backlog.FailuresTable.Problem = cmp.Or(a.failuresTableProblem(ctx), backlog.FailuresTable.Problem)
-	}
-	for _, source := range counted.Sources {
-		backlog.Sources = append(backlog.Sources, doctor.SourceBacklog(source))
-	}
-	return backlog, nil
-}
-
-func tableStatus(problem error) doctor.TableStatus {
-	switch {
-	case problem == nil:
-		return doctor.TableStatus{State: doctor.TableReadable}
-	case errors.Is(problem, store.ErrNoInbox):
-		return doctor.TableStatus{State: doctor.TableAbsent}
-	}
-	return doctor.TableStatus{State: doctor.TableUnreadable, Problem: problem.Error()}
-}
-
 // printBacklog prints a row for each source that has unprocessed events, and notes on what needs attention.
-func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
+func printBacklog(command *cobra.Command, backlog triage.Backlog) {
 	out := command.OutOrStdout()
-	failuresUnknown := backlog.FailuresTable.State == doctor.TableUnreadable
-	inboxUnknown := backlog.InboxTable.State == doctor.TableUnreadable
+	failuresUnknown := backlog.Tables.Failures != nil
+	inboxUnknown := backlog.Tables.HidesMessages()
 	cells := func(count int64, suffix string, oldest time.Duration, isUnknown bool) string {
 		switch {
 		case isUnknown:
@@ -141,40 +110,62 @@ func printBacklog(command *cobra.Command, backlog doctor.Backlog) {
 		columns := tabwriter.NewWriter(out, 0, 0, columnGap, ' ', tabwriter.AlignRight)
 		fmt.Fprintln(columns, "FAILED\tOLDEST\tPENDING\tOLDEST\tDEAD\tOLDEST\t  SOURCE")
 		for _, s := range backlog.Sources {
-			orMore := ""
-			if s.Capped {
-				orMore = "+"
-			}
 			fmt.Fprintf(columns, "%s%s%s  %q\n", cells(s.Failures, "", s.OldestFailure, failuresUnknown),
-				cells(s.Pending, orMore, s.OldestPending, inboxUnknown), cells(s.Dead, orMore, s.OldestDead, inboxUnknown), s.Source)
+				cells(s.Pending, orMore(s), s.OldestPending, inboxUnknown), cells(s.Dead, orMore(s), s.OldestDead, inboxUnknown), s.Source)
 		}
 		_ = columns.Flush() // The writer retains the error, and run reports it.
+		printFailing(out, backlog.Sources)
 	case !failuresUnknown && !inboxUnknown:
 		fmt.Fprintln(out, "\nNo unresolved failures, pending messages or dead letters.")
 	}
 
 	var notes []string
 	if failuresUnknown {
-		notes = append(notes, "Failures were not counted: "+sanitize.Line(backlog.FailuresTable.Problem))
+		notes = append(notes, "Failures were not counted: "+sanitize.Line(backlog.Tables.Failures.Error()))
 	}
 	if inboxUnknown {
-		notes = append(notes, "Pending messages and dead letters were not counted: "+sanitize.Line(backlog.InboxTable.Problem))
+		notes = append(notes, "Pending messages and dead letters were not counted: "+sanitize.Line(backlog.Tables.Inbox.Error()))
 	}
-	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Capped }) {
+	if slices.ContainsFunc(backlog.Sources, func(s triage.SourceBacklog) bool { return s.Capped }) {
 		notes = append(notes, `A count with "+" is a lower bound, and so is the age of those pending messages. `+
 			`For the exact number of dead letters, run "idempotency retry --all --dry-run".`)
 	}
-	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Dead > 0 }) {
+	if slices.ContainsFunc(backlog.Sources, isFailing) {
+		notes = append(notes, `To see the errors of the failing messages, run "idempotency list --pending".`)
+	}
+	if slices.ContainsFunc(backlog.Sources, func(s triage.SourceBacklog) bool { return s.Dead > 0 }) {
 		notes = append(notes, `To see the errors of the dead letters, run "idempotency list --dead".`)
 	}
-	if slices.ContainsFunc(backlog.Sources, func(s doctor.SourceBacklog) bool { return s.Failures > 0 }) {
+	if slices.ContainsFunc(backlog.Sources, func(s triage.SourceBacklog) bool { return s.Failures > 0 }) {
 		notes = append(notes, `To see why events have failed, run "idempotency list --failed".`)
 	}
-	if i := slices.IndexFunc(backlog.Sources, doctor.SourceBacklog.Stalled); i >= 0 {
+	if i := slices.IndexFunc(backlog.Sources, triage.SourceBacklog.Stalled); i >= 0 {
 		stalled := backlog.Sources[i]
 		notes = append(notes, fmt.Sprintf("A message of source %q has been due for %s. %s", stalled.Source, triage.FormatAge(stalled.Overdue), stalledAdvice))
 	}
 	printNotesApart(command, notes...)
+}
+
+// printFailing prints a table of its own, so that the columns of the first keep their positions for scripts.
+func printFailing(out io.Writer, sources []triage.SourceBacklog) {
+	if slices.ContainsFunc(sources, isFailing) {
+		fmt.Fprint(out, "\nPending messages that are failing:\n\n")
+	}
+	for _, s := range sources {
+		if isFailing(s) {
+			fmt.Fprintf(out, "%8s  %q\n", humanize.Comma(s.Retrying)+orMore(s), s.Source)
+		}
+	}
+}
+
+func isFailing(s triage.SourceBacklog) bool { return s.Retrying > 0 }
+
+// orMore returns the suffix of a source's counts of messages.
+func orMore(s triage.SourceBacklog) string {
+	if s.Capped {
+		return "+"
+	}
+	return ""
 }
 
 // statsJSON is the JSON output of stats.
@@ -211,7 +202,7 @@ type hourCountJSON struct {
 }
 
 // printStatsJSON prints stats as JSON, with the server's update counters added.
-func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats store.Stats, backlog doctor.Backlog) error {
+func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats store.Stats, backlog triage.Backlog) error {
 	storage, err := a.admin.Storage(ctx)
 	if err != nil {
 		return err
@@ -229,7 +220,7 @@ func (a *application) printStatsJSON(ctx context.Context, out io.Writer, stats s
 		ResponseBytes: stats.ResponseBytes,
 		Sources:       []sourceStatsJSON{},
 		Updates:       storage.Updates,
-		Backlog:       backlog,
+		Backlog:       backlogJSON(backlog),
 	}
 	for _, source := range stats.Sources {
 		printed.Sources = append(printed.Sources, sourceStatsJSON{

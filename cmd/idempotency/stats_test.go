@@ -9,9 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestStatsCountsUnprocessedEvents(t *testing.T) {
@@ -55,7 +55,7 @@ func TestStatsMarksLowerBounds(t *testing.T) {
 	command := &cobra.Command{}
 	command.SetOut(&out)
 	command.SetErr(&out)
-	printBacklog(command, doctor.Backlog{Sources: []doctor.SourceBacklog{
+	printBacklog(command, triage.Backlog{Sources: []triage.SourceBacklog{
 		{Source: "large", Failures: 7, Dead: 100_000, Capped: true},
 		{Source: "small", Dead: 3},
 	}})

@@ -25,9 +25,9 @@ type InboxAdmin interface {
 	// event ID and hash. The zero position is the beginning. It is bounded.
 	DeadLetters(ctx context.Context, e Executor, scope Scope, order Order, after Position, limit int) ([]MessageSummary, error)
 
-	// Waiting returns up to limit pending messages whose last attempt has failed, and whose next one is not due. They
-	// follow a position, in the order of their next attempt. The scope must have a source.
-	Waiting(ctx context.Context, e Executor, scope Scope, after Position, limit int) ([]MessageSummary, error)
+	// PendingAfter returns up to limit pending messages that follow a position, in the order of their next attempt. The
+	// scope must have a source.
+	PendingAfter(ctx context.Context, e Executor, scope Scope, after Position, limit int) ([]MessageSummary, error)
 
 	// Pending returns up to limit pending messages, in the order of their next attempt. It is bounded.
 	Pending(ctx context.Context, e Executor, scope Scope, limit int) ([]MessageSummary, error)
@@ -36,9 +36,16 @@ type InboxAdmin interface {
 	// matches any. It is bounded.
 	Find(ctx context.Context, e Executor, key Key, limit int) ([]MessageSummary, error)
 
-	// Retry gives the dead letters and waiting messages of a batch all of their attempts, the first after delay. It omits
-	// those that expired after batch.ExpiredBy, and returns the number of the others. It clears a SafeUntil that has passed.
+	// Retry gives the messages of a batch all of their attempts, the first after delay, and returns their number. It clears
+	// a SafeUntil that has passed. It omits the messages that:
+	//   - are due, or that an earlier retry makes due within delay;
+	//   - expired after batch.ExpiredBy;
+	//   - are reserved beyond batch.ReservedUntil.
 	Retry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
+
+	// Cancel turns the pending messages of a batch into dead letters, unless they are reserved, and returns their number.
+	// It puts CancelReason before their errors. A message whose retry was forced becomes expired again.
+	Cancel(ctx context.Context, e Executor, batch Batch) (int64, error)
 
 	// Discard deletes the dead letters of a batch, and returns their number.
 	Discard(ctx context.Context, e Executor, batch Batch) (int64, error)
@@ -46,6 +53,12 @@ type InboxAdmin interface {
 
 // ErrNoInbox means that the inbox table does not exist, which is normal for an application without an inbox.
 var ErrNoInbox = errors.New("it does not exist")
+
+// CancelReason is the error of a cancelled message. If the message had an error, that follows CancelPrefix instead.
+const (
+	CancelReason = "cancelled by an operator"
+	CancelPrefix = CancelReason + "\n\nThe previous error was: "
+)
 
 // Scope limits a query of the inbox. A zero field matches every message.
 type Scope struct {
@@ -55,6 +68,9 @@ type Scope struct {
 	// Since and Until limit the time of the last failure. Only Since is inclusive.
 	Since time.Time
 	Until time.Time
+
+	// NotDue omits the messages that are waiting for a worker. Only PendingAfter applies it.
+	NotDue bool
 }
 
 // Order is the direction of a listing. Its values are SQL.
@@ -89,8 +105,14 @@ type MessageSummary struct {
 
 	ReceivedAt time.Time
 	Attempts   int64
-	Running    bool
+	Pauses     int64
 	LastError  string
+
+	// Running reports that an attempt has recorded no result. Its reservation may be over.
+	Running bool
+
+	// ReadAt is when the server read the row.
+	ReadAt time.Time
 
 	// Expired reports that the message is past its SafeUntil.
 	Expired   bool
@@ -116,6 +138,9 @@ type Batch struct {
 
 	// ExpiredBy is the latest SafeUntil that the operator has agreed to ignore. It is zero unless a retry is forced.
 	ExpiredBy time.Time
+
+	// ReservedUntil is the end of the latest reservation that a retry may end. It is normally zero.
+	ReservedUntil time.Time
 }
 
 // SourceBacklog counts the messages of one source.
@@ -124,8 +149,10 @@ type SourceBacklog struct {
 	Pending int64
 	Dead    int64
 
-	// Retrying is the number of pending messages that have failed before.
-	Retrying int64
+	// Retrying is the number of pending messages that have failed before, and OldestRetrying the time since the first
+	// of them was received.
+	Retrying       int64
+	OldestRetrying time.Duration
 
 	// OldestPending is the time since a receipt, and OldestDead the time since a message became a dead letter.
 	OldestPending time.Duration

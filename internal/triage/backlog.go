@@ -20,9 +20,12 @@ type Backlog struct {
 
 	// Sources has the sources with such events, sorted by name.
 	Sources []SourceBacklog
+
+	// oldestRetrying has the age of each source's oldest pending message that has failed.
+	oldestRetrying map[string]time.Duration
 }
 
-// SourceBacklog is one source's part of a [Backlog].
+// SourceBacklog is one source's part of a [Backlog]. It is convertible to doctor.SourceBacklog.
 type SourceBacklog struct {
 	Source string
 
@@ -52,12 +55,13 @@ func (s SourceBacklog) Stalled() bool { return s.Overdue > StalledAfter }
 // Backlog counts the events of each source. A problem with one table does not hide the counts of the other, so it is
 // reported in Tables. The only error is the cancellation of ctx.
 func (t Triage) Backlog(ctx context.Context) (Backlog, error) {
-	var backlog Backlog
+	backlog := Backlog{oldestRetrying: make(map[string]time.Duration)}
 	sources := make(map[string]SourceBacklog)
 
 	messages, err := t.countMessages(ctx)
-	backlog.Tables.Inbox = err
+	backlog.Tables.Inbox = t.inboxProblem(err)
 	for _, counted := range messages {
+		backlog.oldestRetrying[counted.Source] = counted.OldestRetrying
 		sources[counted.Source] = SourceBacklog{
 			Pending:       counted.Pending,
 			Dead:          counted.Dead,
@@ -71,7 +75,7 @@ func (t Triage) Backlog(ctx context.Context) (Backlog, error) {
 
 	now := time.Now()
 	failures, err := t.Admin.CountFailures(ctx, now)
-	backlog.Tables.Failures = err
+	backlog.Tables.Failures = t.failuresProblem(ctx, err)
 	for _, counted := range failures {
 		source := sources[counted.Source]
 		source.Failures += counted.Count

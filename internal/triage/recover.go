@@ -17,7 +17,7 @@ type RetryOptions struct {
 	Force bool
 
 	// Rate is how many messages become due per second. Workers take a source's messages in the order in which they are due,
-	// so a new one would otherwise wait for all that were retried. Zero means no limit.
+	// so a new one waits for those that they have not kept up with. Zero means no limit.
 	Rate int
 
 	// Progress is called after each batch, unless it is nil.
@@ -36,8 +36,11 @@ func Spread(count int64, rate int) time.Duration {
 // handler, and does not wait for one. It returns what it has changed, also with an error. In that result, Expired is the
 // number of messages that it has skipped.
 //
+// If the selection includes running messages, Retry ends their reservations.
+//
 // Retry only reschedules rows. The event's key keeps a concurrent retry or redelivery from having a second effect.
 func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOptions) (Counts, error) {
+	selection.Kinds &^= Due
 	letters, err := t.existingDeadLetters(ctx, selection)
 	if err != nil {
 		return Counts{}, err
@@ -50,6 +53,9 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 	retry := func(messages []Event) (int64, error) {
 		batch := batchOf(messages)
 		for _, message := range messages {
+			if message.IsRunning() {
+				batch.ReservedUntil = later(batch.ReservedUntil, message.NextAttempt)
+			}
 			switch {
 			case !message.Expired:
 			case options.Force && !selection.expiredAfterCount(message):
@@ -61,12 +67,58 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 		delay := Spread(b.done.Total()+1, options.Rate) - time.Since(began)
 		return t.inbox.Retry(ctx, t.pool, batch, max(delay, 0))
 	}
-	err = b.run(ctx, letters, retry)
-	if err == nil {
-		err = b.run(ctx, t.waiting(ctx, selection.upTo(selection.Counted.Waiting)), retry)
+
+	// A retried message is pending, and must not be met again. So those of an earlier retry come first, and the store moves
+	// them only towards the pages that have been read.
+	counted := only(t.pending(ctx, selection), func(message Event) bool { return !selection.failedAfterCount(message) })
+	retriedEarlier := only(counted, func(message Event) bool { return message.hasAllAttempts })
+	attempted := only(counted, func(message Event) bool { return !message.hasAllAttempts })
+	for _, sequence := range []events{retriedEarlier, letters, attempted} {
+		if err := b.run(ctx, sequence, retry); err != nil {
+			return b.done, err
+		}
 	}
-	return b.done, err
+	return b.done, nil
 }
+
+// Cancellation is the result of [Triage.Cancel].
+type Cancellation struct {
+	Cancelled int64
+
+	// Remaining has the messages that match and are still pending: those that a worker had reserved, and those that were
+	// not counted. It is empty after an error.
+	Remaining Summary
+}
+
+// Cancel turns the selected pending messages into dead letters, beginning with those that are due first. It calls progress
+// after each batch, unless that is nil. It returns what it has changed, also with an error.
+//
+// Cancel and a worker's reservation each check and change a row in one statement, so only one of them gets the message.
+func (t Triage) Cancel(ctx context.Context, selection Selection, progress func(Counts)) (Cancellation, error) {
+	if selection.Kinds&AllPending == 0 {
+		return Cancellation{}, nil
+	}
+	selection.Kinds = AllPending // A message may have become due, or ended an attempt, since the count.
+	counted := only(t.pending(ctx, selection), func(message Event) bool {
+		mayHaveNewError := selection.UsesError() && selection.failedAfterCount(message)
+		return !message.IsRunning() && !mayHaveNewError && !selection.receivedAfterCount(message)
+	})
+	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: progress}
+	err := b.run(ctx, counted, func(messages []Event) (int64, error) {
+		batch := batchOf(messages)
+		if !selection.UsesError() {
+			batch.FailedBy = farFuture
+		}
+		return t.inbox.Cancel(ctx, t.pool, batch)
+	})
+	result := Cancellation{Cancelled: b.done.Total()}
+	if err == nil {
+		result.Remaining, err = t.Count(ctx, selection, nil)
+	}
+	return result, err
+}
+
+var farFuture = time.Date(9000, time.January, 1, 0, 0, 0, 0, time.UTC)
 
 // Discard deletes the selected dead letters and failures. It stores no key, so a later delivery of such an event is
 // processed. It calls progress after each batch, unless that is nil. It returns what it has deleted, also with an error.
@@ -108,7 +160,7 @@ type batcher struct {
 	done      Counts
 }
 
-// run passes the matching events of a sequence, which must all be of one kind, to change.
+// run passes the matching events of a sequence to change, in batches of one kind.
 func (b *batcher) run(ctx context.Context, sequence events, change func([]Event) (int64, error)) error {
 	batch := make([]Event, 0, b.size)
 	for event, err := range sequence {
@@ -118,7 +170,7 @@ func (b *batcher) run(ctx context.Context, sequence events, change func([]Event)
 		if !b.selection.matchesRest(event) {
 			continue
 		}
-		if len(batch) == b.size {
+		if isComplete := len(batch) == b.size || len(batch) > 0 && batch[0].Kind != event.Kind; isComplete {
 			took, err := b.apply(batch, change)
 			if err == nil {
 				err = b.yieldWriteLock(ctx, took)
@@ -140,7 +192,7 @@ func (b *batcher) run(ctx context.Context, sequence events, change func([]Event)
 func (b *batcher) apply(batch []Event, change func([]Event) (int64, error)) (took time.Duration, err error) {
 	began := time.Now()
 	changed, err := change(batch)
-	b.done = b.done.plus(batch[0].State, changed)
+	b.done = b.done.plus(batch[0].Kind, changed)
 	if b.progress != nil {
 		b.progress(b.done)
 	}

@@ -11,37 +11,39 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Runbook is the procedure for events that no provider will redeliver.
-const Runbook = "https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#the-provider-has-given-up"
+// Runbook is the page with the procedures for unprocessed events.
+const Runbook = "https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md"
 
-// Report is the result of [Triage.Inspect].
+// Report is the result of [Triage.Inspect]. The findings about the tables precede those about the backlog.
 type Report struct {
-	// Health has the findings about the keys, followed by those about the backlog.
-	Health *store.HealthReport
+	*store.HealthReport
 
-	FailuresTable TableStatus
-	InboxTable    TableStatus
-	Sources       []SourceBacklog
+	Backlog Backlog
+}
+
+// Has reports whether a check has a finding.
+func (r *Report) Has(check string) bool {
+	return slices.ContainsFunc(r.Findings, func(f store.Finding) bool { return f.Check == check })
+}
+
+// IgnoreRetention removes the finding that depends on the plugin's retention, for a caller that does not know it.
+func (r *Report) IgnoreRetention() {
+	r.Findings = slices.DeleteFunc(r.Findings, func(f store.Finding) bool { return f.Check == store.CheckDeletedEarly })
 }
 
 // DeprecatedReport converts a report to an *idempotency.Report, whose JSON the CLI prints along with the backlog of the
 // same inspection. The root package sets it, like [Of].
 var DeprecatedReport func(table string, report *Report) any
 
-// TableState tells whether the figures of a table are known. Package doctor documents the values for users.
-type TableState string
-
-// The states.
-const (
-	TableReadable   TableState = "readable"
-	TableAbsent     TableState = "absent"
-	TableUnreadable TableState = "unreadable"
-)
-
-// TableStatus is the state of the failures table or the inbox table. Problem is set if the table is unreadable.
-type TableStatus struct {
-	State   TableState
-	Problem string
+// TableStatus converts a field of [Tables] to the fields of a doctor.TableStatus.
+func TableStatus(cause error) (state, problem string) {
+	switch {
+	case cause == nil:
+		return "readable", ""
+	case errors.Is(cause, store.ErrNoInbox):
+		return "absent", ""
+	}
+	return "unreadable", cause.Error()
 }
 
 // Inspect runs the health checks of the keys, and counts the events that have not been processed.
@@ -54,46 +56,13 @@ func (t Triage) Inspect(ctx context.Context) (*Report, error) {
 		return nil, fmt.Errorf("inspect the idempotency keys table: %w", err)
 	}
 	backlog, err := t.Backlog(ctx)
-	if errors.Is(ctx.Err(), context.Canceled) {
-		return nil, fmt.Errorf("count the unprocessed events: %w", ctx.Err())
-	}
 	if err != nil {
-		backlog = Backlog{Tables: Tables{Failures: err, Inbox: err}}
+		return nil, fmt.Errorf("count the unprocessed events: %w", err)
 	}
 	checkDeadLetters(health, backlog.Sources)
+	checkFailingMessages(health, backlog)
 	checkStalledInbox(health, backlog.Sources)
-	return &Report{
-		Health:        health,
-		FailuresTable: failuresStatus(t.Table.Failures(), backlog.Tables.Failures, health),
-		InboxTable:    inboxStatus(t.Table.Inbox(), backlog.Tables.Inbox),
-		Sources:       backlog.Sources,
-	}, nil
-}
-
-// failuresStatus needs the findings because its query reads the keys too, and fails alike whichever table is missing.
-func failuresStatus(table store.Table, cause error, health *store.HealthReport) TableStatus {
-	keysUnusable := slices.ContainsFunc(health.Findings, func(f store.Finding) bool { return f.Check == "schema" })
-	switch {
-	case cause == nil:
-		return TableStatus{State: TableReadable}
-	case errors.Is(cause, store.ErrSchema) && !keysUnusable:
-		return unreadablef("failed deliveries are not recorded, because the failures table %s is missing or invalid: %s", table, store.MigrateHint)
-	}
-	return unreadablef("the failures table %s cannot be read: %v", table, cause)
-}
-
-func inboxStatus(table store.Table, cause error) TableStatus {
-	switch {
-	case cause == nil:
-		return TableStatus{State: TableReadable}
-	case errors.Is(cause, store.ErrNoInbox):
-		return TableStatus{State: TableAbsent}
-	}
-	return unreadablef("the inbox table %s cannot be read: %v", table, cause)
-}
-
-func unreadablef(format string, args ...any) TableStatus {
-	return TableStatus{State: TableUnreadable, Problem: fmt.Sprintf(format, args...)}
+	return &Report{HealthReport: health, Backlog: backlog}, nil
 }
 
 func checkDeadLetters(health *store.HealthReport, sources []SourceBacklog) {
@@ -114,7 +83,33 @@ func checkDeadLetters(health *store.HealthReport, sources []SourceBacklog) {
 			"These events were accepted, and will not be processed until you retry them.",
 			formatTotal(total, sources), worst.Source, FormatAge(oldest)),
 		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Run "idempotency discard" ` +
-			`for events that must not be processed, and then "idempotency retry --all". See ` + Runbook,
+			`for events that must not be processed, and then "idempotency retry --all". See ` + Runbook + "#dead-letters",
+	})
+}
+
+// failingAfter is the age at which a pending message that has failed is a finding. The time of its first failure is not stored.
+const failingAfter = time.Hour
+
+func checkFailingMessages(health *store.HealthReport, backlog Backlog) {
+	var total int64
+	var worst string
+	for _, source := range backlog.Sources {
+		total += source.Retrying
+		if backlog.oldestRetrying[source.Source] > backlog.oldestRetrying[worst] {
+			worst = source.Source
+		}
+	}
+	oldest := backlog.oldestRetrying[worst]
+	if oldest < failingAfter {
+		return
+	}
+	health.Add(store.Finding{
+		Check:    "failing-messages",
+		Severity: store.Warning,
+		Message: fmt.Sprintf("Pending messages that are failing: %s. The oldest, of source %q, was received %s ago. "+
+			"The inbox is still retrying them.", formatTotal(total, backlog.Sources), worst, FormatAge(oldest)),
+		Remedy: `Read the errors with "idempotency list --pending", and fix the cause. Then run "idempotency retry" with --source, ` +
+			"so that the messages need not wait for their next attempt. See " + Runbook + "#a-service-was-down",
 	})
 }
 
@@ -138,7 +133,7 @@ func checkStalledInbox(health *store.HealthReport, sources []SourceBacklog) {
 			"Stalled sources: %d. Their pending messages: %s.",
 			worst.Source, FormatAge(worst.Overdue), len(stalled), formatTotal(pending, stalled)),
 		Remedy: "Check that a process calls Inbox.Run, and that it registers a handler for each stalled source. If the workers are " +
-			`busy, raise inbox.Config.Workers. "idempotency list --pending" shows the messages. See ` + Runbook,
+			`busy, raise inbox.Config.Workers. "idempotency list --pending" shows the messages. See ` + Runbook + "#runbook",
 	})
 }
 

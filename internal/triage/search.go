@@ -81,217 +81,32 @@ func (t Triage) List(ctx context.Context, selection Selection, before Cursor, li
 	return page, nil
 }
 
-// ListPending returns up to limit pending messages, in the order of their next attempt. It ignores selection.Kinds, and
-// applies Since and Until to the time of receipt. The page has no Next.
-func (t Triage) ListPending(ctx context.Context, selection Selection, limit int) (Page, error) {
-	scope := store.Scope{Source: selection.Source, EventID: selection.EventID}
-	scanLimit := max(limit, MaxScanned)
-	messages, err := t.inbox.Pending(ctx, t.pool, scope, scanLimit+1)
+// ListPending returns the selected messages among the MaxScanned that are due first, in that order. It reads more only if
+// wanted is higher. It ignores selection.Kinds, and the page has no Next.
+func (t Triage) ListPending(ctx context.Context, selection Selection, wanted int) (Page, error) {
+	selection.Kinds = AllPending
+	scanLimit := min(max(wanted, MaxScanned), math.MaxInt-1)
+	messages, err := messageEvents(t.inbox.Pending(ctx, t.pool, selection.scope(), scanLimit+1))
 	if err != nil {
 		return Page{}, err
 	}
-	var page Page
-	for _, message := range messages[:min(len(messages), scanLimit)] {
-		event := messageEvent(message)
-		if len(page.Events) < limit && selection.includes(event.FirstAt) && selection.matchesRest(event) {
-			page.Events = append(page.Events, event)
-		}
-	}
-	page.Partial = len(page.Events) < limit && len(messages) > scanLimit
-	return page, nil
+	isExcluded := func(message Event) bool { return !selection.matchesRest(message) }
+	return Page{Events: slices.DeleteFunc(messages[:min(len(messages), scanLimit)], isExcluded), Partial: len(messages) > scanLimit}, nil
 }
 
-// maxMessagesOfEvent limits the result of FindMessages.
-const maxMessagesOfEvent = 100
-
-// FindMessages returns up to 100 pending messages and dead letters of an event. An empty source matches any. It also finds
-// an ID that continues after a space, as GitHub's does with the hook ID. Without a readable inbox, it finds nothing.
-func (t Triage) FindMessages(ctx context.Context, key store.Key) ([]Event, error) {
-	err := t.inbox.Probe(ctx, t.pool)
-	if t.isUnavailable(err) {
-		return nil, nil
+// HasEvents reports whether a source has a key, an unresolved failure or a message, in the tables that can be read.
+func (t Triage) HasEvents(ctx context.Context, source string) (bool, error) {
+	page, err := t.Admin.ListKeys(ctx, store.Filter{Source: source, Limit: 1})
+	hasOlderKeys := !page.SearchedBackTo.IsZero() // ListKeys stops early only in a source that has many keys.
+	if hasKeys := len(page.Keys) > 0 || hasOlderKeys; hasKeys || err != nil {
+		return hasKeys, err
 	}
+	tables, err := t.Tables(ctx)
 	if err != nil {
-		return nil, err
+		return false, err
 	}
-	return messageEvents(t.inbox.Find(ctx, t.pool, key, maxMessagesOfEvent))
-}
-
-// Payload is the content of a message. URL and ProviderID are set for a webhook.
-type Payload struct {
-	URL        string
-	ProviderID string
-	Header     map[string][]string
-	Body       []byte
-}
-
-// Payload returns the payload of a message, or nil if it has been processed or discarded.
-func (t Triage) Payload(ctx context.Context, event Event) (*Payload, error) {
-	stored, err := t.inbox.Read(ctx, t.pool, event.messageID())
-	if err != nil || stored == nil {
-		return nil, err
-	}
-	header := store.DecodeMessageHeader(stored.Header)
-	take := func(name string) string {
-		defer delete(header, name)
-		return cmp.Or(header[name]...)
-	}
-	return &Payload{URL: take(store.URLHeader), ProviderID: take(store.ProviderIDHeader), Header: header, Body: stored.Body}, nil
-}
-
-// Counts is a number of events, by kind.
-type Counts struct {
-	Failures int64
-	Dead     int64
-	Waiting  int64
-
-	// Expired is the number of messages whose retry must be forced.
-	Expired int64
-}
-
-// Total returns the sum of the kinds.
-func (c Counts) Total() int64 { return c.Failures + c.Dead + c.Waiting }
-
-func (c Counts) plus(state State, count int64) Counts {
-	switch state {
-	case Failed:
-		c.Failures += count
-	case Dead:
-		c.Dead += count
-	case Pending:
-		c.Waiting += count
-	}
-	return c
-}
-
-// Summary describes a selection.
-type Summary struct {
-	Counts
-
-	// Groups has up to MaxScanned reasons, the most frequent first.
-	Groups []Group
-
-	// Partial reports that only MaxScanned events were read, beginning with the newest.
-	Partial bool
-
-	// Confirmed makes Retry and Discard omit the events that fail after the summary was made, so that they affect
-	// nothing that an operator has not agreed to. It selects nothing if nothing was found.
-	Confirmed Selection
-}
-
-// Group is the events of a [Summary] that have the same reason.
-type Group struct {
-	// ID is the value for Selection.Group.
-	ID          string
-	Reason      string
-	TextOmitted bool
-	Count       int64
-
-	// Sources has up to store.MaxSources names, sorted.
-	Sources []string
-
-	// Oldest and Newest are times of a last failure.
-	Oldest time.Time
-	Newest time.Time
-}
-
-func (g *Group) add(event Event) {
-	g.Count++
-	g.TextOmitted = g.TextOmitted || event.TextOmitted()
-	if index, found := slices.BinarySearch(g.Sources, event.Key.Source); !found && len(g.Sources) < store.MaxSources {
-		g.Sources = slices.Insert(g.Sources, index, event.Key.Source)
-	}
-	if event.FailedAt.Before(g.Oldest) {
-		g.Oldest = event.FailedAt
-	}
-	g.Newest = later(g.Newest, event.FailedAt)
-}
-
-func later(a, b time.Time) time.Time {
-	if b.After(a) {
-		return b
-	}
-	return a
-}
-
-// Summarize describes a selection from its newest MaxScanned events.
-func (t Triage) Summarize(ctx context.Context, selection Selection) (Summary, error) {
-	return t.summarize(ctx, selection, MaxScanned, nil)
-}
-
-// Count describes a whole selection, in constant memory. It calls progress regularly, unless that is nil.
-func (t Triage) Count(ctx context.Context, selection Selection, progress func(Counts)) (Summary, error) {
-	return t.summarize(ctx, selection, math.MaxInt, progress)
-}
-
-func (t Triage) summarize(ctx context.Context, selection Selection, scanLimit int, progress func(Counts)) (Summary, error) {
-	var summary Summary
-	summary.Confirmed = selection
-	summary.Confirmed.Kinds = 0
-	groups := make(map[string]*Group)
-	scanned := 0
-	for event, err := range concat(t.newestFirst(ctx, selection, Cursor{}), t.waiting(ctx, selection)) {
-		if err != nil {
-			return Summary{}, err
-		}
-		if scanned == scanLimit {
-			summary.Partial = true
-			break
-		}
-		scanned++
-		if progress != nil && scanned%rowsPerQuery == 0 {
-			progress(summary.Counts)
-		}
-		if !selection.matchesRest(event) {
-			continue
-		}
-		summary.Counts = summary.plus(event.State, 1)
-		if event.Expired {
-			summary.Expired++
-		}
-		summary.Confirmed = summary.Confirmed.extendedTo(event)
-		addToGroup(groups, event)
-	}
-
-	for _, group := range groups {
-		summary.Groups = append(summary.Groups, *group)
-	}
-	slices.SortFunc(summary.Groups, func(a, b Group) int {
-		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Reason, b.Reason))
-	})
-	return summary, nil
-}
-
-// extendedTo returns a confirmed selection that includes an event.
-func (s Selection) extendedTo(event Event) Selection {
-	switch event.State {
-	case Failed:
-		s.Kinds |= Failures
-		s.Counted.Failure = later(s.Counted.Failure, event.FailedAt)
-	case Dead:
-		s.Kinds |= DeadLetters
-		s.Counted.DeadLetter = later(s.Counted.DeadLetter, event.FailedAt)
-	case Pending:
-		s.Kinds |= Waiting
-		s.Counted.Waiting = later(s.Counted.Waiting, event.FailedAt)
-	}
-	if event.Expired {
-		s.Counted.Expiry = later(s.Counted.Expiry, event.SafeUntil)
-	}
-	return s
-}
-
-func addToGroup(groups map[string]*Group, event Event) {
-	reason := event.Reason()
-	group := groups[reason]
-	if group == nil && len(groups) == MaxScanned {
-		return
-	}
-	if group == nil {
-		group = &Group{ID: event.Group(), Reason: strings.Clone(reason), Oldest: event.FailedAt}
-		groups[group.Reason] = group
-	}
-	group.add(event)
+	summary, err := t.summarize(ctx, Selection{Kinds: tables.Kinds(), Source: source}, 1, nil)
+	return summary.Total() > 0, err
 }
 
 // events is a sequence that ends after an error. Those in this file apply a selection, except for its matchesRest, so that
@@ -318,7 +133,7 @@ func (t Triage) failures(ctx context.Context, selection Selection, before Cursor
 		return inPages(Event{}, func(Event) ([]Event, error) {
 			found, err := failureEvents(t.Admin.FindFailures(ctx, store.Key{Source: selection.Source, EventID: selection.EventID}))
 			isExcluded := func(e Event) bool {
-				return !selection.includes(e.FailedAt) || !before.IsZero() && !e.Cursor().isBefore(before)
+				return !isBetween(e.FailedAt, selection.Since, selection.Until) || !before.IsZero() && !e.Cursor().isBefore(before)
 			}
 			return slices.DeleteFunc(found, isExcluded), err
 		})
@@ -343,14 +158,16 @@ func (t Triage) deadLetters(ctx context.Context, selection Selection, order stor
 	})
 }
 
-// waiting returns the messages of one source after another.
-func (t Triage) waiting(ctx context.Context, selection Selection) events {
-	if selection.Kinds&Waiting == 0 {
+// pending returns the messages of one source after another, by their next attempt. One that is postponed meanwhile is repeated.
+func (t Triage) pending(ctx context.Context, selection Selection) events {
+	if selection.Kinds&AllPending == 0 {
 		return noEvents
 	}
 	if selection.Source != "" {
+		scope := selection.scope()
+		scope.NotDue = selection.Kinds&Due == 0
 		return inPages(Event{}, func(last Event) ([]Event, error) {
-			return messageEvents(t.inbox.Waiting(ctx, t.pool, selection.scope(), last.position(), rowsPerQuery))
+			return messageEvents(t.inbox.PendingAfter(ctx, t.pool, scope, last.position(), rowsPerQuery))
 		})
 	}
 	return func(yield func(Event, error) bool) {
@@ -363,7 +180,7 @@ func (t Triage) waiting(ctx context.Context, selection Selection) events {
 		for _, source := range sources {
 			if source.Pending > 0 {
 				selection.Source = source.Source
-				sequences = append(sequences, t.waiting(ctx, selection))
+				sequences = append(sequences, t.pending(ctx, selection))
 			}
 		}
 		concat(sequences...)(yield)
@@ -429,6 +246,17 @@ func concat(sequences ...events) events {
 				if !yield(event, err) || err != nil {
 					return
 				}
+			}
+		}
+	}
+}
+
+// only returns the events of a sequence for which keep is true.
+func only(sequence events, keep func(Event) bool) events {
+	return func(yield func(Event, error) bool) {
+		for event, err := range sequence {
+			if (err != nil || keep(event)) && !yield(event, err) {
+				return
 			}
 		}
 	}

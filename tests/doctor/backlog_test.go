@@ -74,7 +74,7 @@ func wantWarnings(t *testing.T, report *doctor.Report, want ...string) {
 		if f.Check != parts[0] || f.Severity != doctor.Warning {
 			t.Errorf("got %+v, want the warning %s", f, parts[0])
 		}
-		for _, part := range append(parts[1:], "docs/troubleshooting.md#the-provider-has-given-up") {
+		for _, part := range append(parts[1:], "docs/troubleshooting.md#") {
 			if !strings.Contains(f.Message+f.Remedy, part) {
 				t.Errorf("got %+v, want it to contain %q", f, part)
 			}
@@ -110,6 +110,7 @@ func TestInspectCountsTheBacklogOfEachSource(t *testing.T) {
 		wantSources(t, report.Backlog, want...)
 		wantWarnings(t, report,
 			`dead-letters|inbox: 5. Source "github" has the most|failed 1d |idempotency list --dead|idempotency discard|idempotency retry`,
+			`failing-messages|failing: 2.|source "github"|received 9h|idempotency list --pending|#a-service-was-down`,
 			`stalled-inbox|source "github"|Stalled sources: 1. Their pending messages: 7.|Inbox.Run|handler|Workers|idempotency list --pending`)
 
 		text, err := json.Marshal(report)
@@ -125,13 +126,13 @@ func TestInspectCountsTheBacklogOfEachSource(t *testing.T) {
 	})
 }
 
-// Failures and messages in backoff are part of normal operation, however old they are.
+// Failures of any age, and recent messages in backoff, are part of normal operation.
 func TestFailuresAndRetriesAreNotFindings(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
 		d.AddFailures("stripe", 30, 48*hour)
-		d.AddRetrying("github", 2, 48*hour)
+		d.AddRetrying("github", 2, hour/2)
 		d.AddDue("shopify", 1, -hour) // It is not due yet, like the last messages of a large retry.
 		report := inspect(t, d.DB)
 		wantWarnings(t, report)
@@ -254,7 +255,7 @@ func TestDeadlineDuringTheCountLeavesTheBacklogUnknown(t *testing.T) {
 		expired, cancel := context.WithTimeout(t.Context(), 0)
 		defer cancel()
 		report, err := target.Inspect(expired)
-		if err != nil || report.FailuresTable.State != triage.TableUnreadable || report.InboxTable.State != triage.TableUnreadable {
+		if err != nil || report.Backlog.Tables.Failures == nil || !report.Backlog.Tables.HidesMessages() {
 			t.Errorf("got %+v, %v; want two unreadable tables", report, err)
 		}
 

@@ -149,3 +149,34 @@ func TestRetryPagesThroughWaitingMessages(t *testing.T) {
 		a.wantRetry(selection, triage.RetryOptions{}, triage.Counts{Waiting: 3300})
 	})
 }
+
+// Each retry moves more than a page of messages ahead of its cursor, or behind it.
+func TestSpreadRetryMeetsEachMessageOnce(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.seedDeadLetters(3300)
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = '2100-01-01 00:00:00.000000', attempts = 0 WHERE source = 's0'")
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = '2100-01-01 00:00:00.000000' WHERE source = 's1'")
+		a.exec("UPDATE idempotency_keys_inbox SET source = 'one'")
+		a.wantRetry(a.count(triage.Selection{Kinds: everything}).Confirmed, triage.RetryOptions{Rate: 50}, triage.Counts{Dead: 1100, Waiting: 2200})
+	})
+}
+
+// More than a page of messages are due at the same time, with and without a failure.
+func TestCancelPagesThroughPendingMessages(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.seedDeadLetters(3300)
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = '2020-01-01 00:00:00.000000'")
+		a.exec("UPDATE idempotency_keys_inbox SET failed_at = NULL, last_error = '' WHERE source = 's1'")
+		a.exec("UPDATE idempotency_keys_inbox SET source = 'one'")
+
+		// A worker takes a message of the first page during the count.
+		counted, err := a.Count(a.ctx, allPending, func(triage.Counts) {
+			a.exec("UPDATE idempotency_keys_inbox SET run_at = '2100-01-01 00:00:00.000000' WHERE event_id = '1000001'")
+		})
+		requireNoError(t, err)
+		wantEqual(t, "the count", counted.Counts, triage.Counts{Due: 3300})
+		a.wantCancel(counted.Confirmed, 3300, triage.Counts{})
+	})
+}

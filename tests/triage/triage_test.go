@@ -194,7 +194,7 @@ func TestRetryIncludesWaitingMessagesAndSkipsExpiredOnes(t *testing.T) {
 	})
 }
 
-// A new message does not wait for the whole of a large retry.
+// A new message does not wait for the whole of a large retry, and a second retry speeds that up.
 func TestRetryIsSpreadOut(t *testing.T) {
 	t.Parallel()
 	eachDatabase(t, func(t *testing.T, a *app) {
@@ -207,7 +207,10 @@ func TestRetryIsSpreadOut(t *testing.T) {
 		first := pending.Events[0]
 		last := pending.Events[200]
 		wantIDs(t, []triage.Event{first, last}, "1000000", "1000197")
-		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{}, triage.Counts{})
+
+		_, err = a.Retry(a.ctx, triage.Selection{Kinds: everything}, triage.RetryOptions{})
+		requireNoError(t, err)
+		wantEqual(t, "the messages after a faster retry", a.count(allPending).Counts, triage.Counts{Due: 201})
 	})
 }
 

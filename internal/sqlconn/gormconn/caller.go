@@ -69,6 +69,33 @@ func CallLine(callers []uintptr) string {
 	return ""
 }
 
+// PanicStack formats the stack of the panic that the caller has recovered. The application's frames come first. Those of GORM
+// and this library follow only if the panic began in them, because they would otherwise fill the screen.
+func PanicStack() string {
+	const webhookPrefix = "github.com/gorm-idempotency/idempotency/webhook."
+	pcs := make([]uintptr, 256)
+	var application, origin []string
+	atOrigin := false
+	for frame := range framesOf(pcs[:runtime.Callers(2, pcs)]) {
+		text := frame.Function + "\n\t" + position(frame)
+		switch {
+		case frame.Function == "runtime.gopanic": // The original panic is the last on the stack.
+			atOrigin = true
+			origin = nil
+		case strings.HasPrefix(frame.Function, "runtime."):
+		case !isLibraryFrame(frame) && !strings.HasPrefix(frame.Function, webhookPrefix):
+			atOrigin = false
+			application = append(application, text)
+		case atOrigin:
+			origin = append(origin, text)
+		}
+	}
+	if len(application) > 0 && len(origin) > 0 {
+		application = append(application, "\nThe panic began in:")
+	}
+	return strings.Join(append(application, origin...), "\n")
+}
+
 // framesOf iterates over the frames of a stack that have a source position, innermost first.
 func framesOf(callers []uintptr) iter.Seq[runtime.Frame] {
 	return func(yield func(runtime.Frame) bool) {

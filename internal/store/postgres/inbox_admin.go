@@ -19,7 +19,7 @@ import (
 const (
 	isDead      = "run_at IS NULL"
 	isPending   = "run_at IS NOT NULL"
-	isWaiting   = "run_at > statement_timestamp() AND NOT running AND attempts + pauses > 0"
+	isNotDue    = "run_at > statement_timestamp()"
 	isSafeToRun = "(safe_until IS NULL OR safe_until >= statement_timestamp())"
 )
 
@@ -97,22 +97,24 @@ func (i inbox) countLimiter(ctx context.Context, q store.Querier) (limiter, erro
 func (i inbox) countSource(ctx context.Context, q store.Querier, source string, stopAt limiter, limit int64) (store.SourceBacklog, error) {
 	var p params
 	ofSource := ` FROM ` + i.name + ` WHERE source = ` + p.text(source)
-	query := `SELECT pending, retrying, dead,
+	query := `SELECT pending, retrying, dead, ` + encodedTime("retrying_since") + `,
 ` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("statement_timestamp()") + `
-FROM (SELECT count(*) AS pending, count(failed_at) AS retrying, min(received_at) AS received_at, min(run_at) AS run_at FROM (
+FROM (SELECT count(*) AS pending, count(failed_at) AS retrying, min(received_at) AS received_at, min(run_at) AS run_at,
+  min(received_at) FILTER (WHERE failed_at IS NOT NULL) AS retrying_since FROM (
   SELECT run_at, received_at, failed_at` + ofSource + ` AND ` + isPending + stopAt("run_at", limit) + `
 ) AS messages) AS p, (SELECT count(*) AS dead, min(failed_at) AS failed_at FROM (
   SELECT failed_at` + ofSource + ` AND ` + isDead + stopAt("failed_at", limit) + `
 ) AS letters) AS d`
 
 	backlog := store.SourceBacklog{Source: source}
-	var receivedAt, runAt, failedAt, now time.Time
+	var retryingSince, receivedAt, runAt, failedAt, now time.Time
 	scan := func(rows *sql.Rows) error {
-		return rows.Scan(&backlog.Pending, &backlog.Retrying, &backlog.Dead,
+		return rows.Scan(&backlog.Pending, &backlog.Retrying, &backlog.Dead, (*optionalTime)(&retryingSince),
 			(*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*hexTime)(&now))
 	}
 	err := forEachRow(ctx, q, scan, query, p.args...)
 	backlog.OldestPending = store.Age(receivedAt, now)
+	backlog.OldestRetrying = store.Age(retryingSince, now)
 	backlog.Overdue = store.Age(runAt, now)
 	backlog.OldestDead = store.Age(failedAt, now)
 	return backlog, err
@@ -159,17 +161,20 @@ func (i inbox) DeadLetters(
 	return i.summaries(ctx, e, "list dead letters", where, orderBy, limit, p.args...)
 }
 
-// Waiting implements store.Inbox.
-func (i inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.Position, limit int) ([]store.MessageSummary, error) {
-	const order = "run_at, failed_at, event_id, body_hash"
+// PendingAfter implements store.Inbox.
+func (i inbox) PendingAfter(ctx context.Context, e store.Executor, scope store.Scope, after store.Position, limit int) ([]store.MessageSummary, error) {
+	const order = "run_at, event_id, body_hash"
 	var p params
-	where := isWaiting + p.within(scope)
-	if !after.RunAt.IsZero() {
-		where += ` AND (` + order + `) > (` +
-			p.time(after.RunAt) + `, ` + p.time(after.FailedAt) + `, ` + p.text(after.EventID) + `, ` + p.bytes(after.BodyHash[:]) + `)`
+	where := isPending + p.within(scope)
+	if scope.NotDue {
+		where += ` AND ` + isNotDue
 	}
-	waiting, err := collectRows(ctx, e.Conn, scanMessageSummary, summariesQuery(i.firstRows(where, order, limit), order), p.args...)
-	return waiting, i.wrapError("list waiting messages", err)
+	if !after.RunAt.IsZero() {
+		runAt := p.time(after.RunAt)
+		where += ` AND run_at >= ` + runAt + ` AND (` + order + `) > (` + runAt + `, ` + p.text(after.EventID) + `, ` + p.bytes(after.BodyHash[:]) + `)`
+	}
+	pending, err := collectRows(ctx, e.Conn, scanMessageSummary, summariesQuery(i.firstRows(where, order, limit), order), p.args...)
+	return pending, i.wrapError("list pending messages", err)
 }
 
 // Pending implements store.Inbox. The index has the messages of each source in order, so it merges the first ones of each.
@@ -210,7 +215,7 @@ func (i inbox) summaries(ctx context.Context, e store.Executor, operation, where
 }
 
 // messageSummaryColumns are the columns that summariesQuery reads from its subquery.
-const messageSummaryColumns = "event_id, source, body_hash, attempts, running, safe_until, last_error, received_at, run_at, failed_at"
+const messageSummaryColumns = "event_id, source, body_hash, attempts, pauses, running, safe_until, last_error, received_at, run_at, failed_at"
 
 // firstRows returns a subquery for summariesQuery.
 func (i inbox) firstRows(where, orderBy string, limit int) string {
@@ -220,8 +225,8 @@ func (i inbox) firstRows(where, orderBy string, limit int) string {
 
 // summariesQuery takes a subquery, so that it encodes only the rows that it returns.
 func summariesQuery(subquery, orderBy string) string {
-	return `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, attempts, running,
-NOT ` + isSafeToRun + `, ` + encodedText("last_error") + `,
+	return `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, attempts, pauses, running,
+NOT ` + isSafeToRun + `, ` + encodedText("last_error") + `, ` + encodedTime("statement_timestamp()") + `,
 ` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("safe_until") + `
 FROM (` + subquery + `) AS found ORDER BY ` + orderBy
 }
@@ -231,7 +236,7 @@ func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
 		m                                store.MessageSummary
 		eventID, source, hash, lastError base64Bytes
 	)
-	err := rows.Scan(&eventID, &source, &hash, &m.Attempts, &m.Running, &m.Expired, &lastError,
+	err := rows.Scan(&eventID, &source, &hash, &m.Attempts, &m.Pauses, &m.Running, &m.Expired, &lastError, (*hexTime)(&m.ReadAt),
 		(*hexTime)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil))
 	m.Key = store.Key{Source: string(source), EventID: string(eventID)}
 	copy(m.BodyHash[:], hash)
@@ -244,12 +249,28 @@ func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
 func (i inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	var p params
 	expiredBy := p.time(batch.ExpiredBy)
-	query := `UPDATE ` + i.name + ` SET run_at = ` + p.fromNow(delay) + `, attempts = 0, pauses = 0,
+	runAt := p.fromNow(delay)
+	isRetryable := `(attempts + pauses > 0 OR run_at > ` + runAt + `) AND (NOT running OR run_at <= ` + p.time(batch.ReservedUntil) + `)`
+	query := `UPDATE ` + i.name + ` SET run_at = ` + runAt + `, running = false, attempts = 0, pauses = 0,
   safe_until = nullif(greatest(safe_until, ` + expiredBy + `), ` + expiredBy + `)
-WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isWaiting + `)
+WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isNotDue + ` AND ` + isRetryable + `)
 AND (` + isSafeToRun + ` OR safe_until <= ` + expiredBy + `)`
 	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
 	return count, i.wrapError("retry messages", err)
+}
+
+// Cancel implements store.Inbox.
+func (i inbox) Cancel(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
+	var p params
+	reason := p.text(store.CancelReason)
+	prefix := p.text(store.CancelPrefix)
+	query := `UPDATE ` + i.name + ` SET run_at = NULL, running = false, failed_at = statement_timestamp(),
+  safe_until = coalesce(safe_until, received_at),
+  last_error = CASE WHEN last_error IN ('', ` + reason + `) THEN ` + reason + `
+    ELSE ` + prefix + ` || replace(last_error, ` + prefix + `, '') END
+WHERE ` + p.isIn(batch) + ` AND num_nulls(run_at) = 0 AND NOT (running AND ` + isNotDue + `)`
+	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	return count, i.wrapError("cancel messages", err)
 }
 
 // Discard implements store.Inbox. With "IS NULL", the planner could prefer an index of all dead letters to the primary key.
@@ -268,7 +289,7 @@ func (p *params) isIn(batch store.Batch) string {
 	}
 	return `(` + primaryKey + `) IN (SELECT id ->> 0, id ->> 1, decode(id ->> 2, 'hex')
   FROM jsonb_array_elements(` + p.add(canonjson.ASCII(rows), "text::jsonb") + `) AS given (id) OFFSET 0)
-AND failed_at <= ` + p.time(batch.FailedBy)
+AND (failed_at IS NULL OR failed_at <= ` + p.time(batch.FailedBy) + `)`
 }
 
 // within returns the conditions of a scope, each preceded by AND.

@@ -19,9 +19,7 @@ var (
 	isPending = Condition{SQL: "run_at IS NOT NULL"}
 )
 
-func (i Inbox) isWaiting() Condition {
-	return Condition{SQL: "run_at > " + i.EndOfTick + " AND NOT running AND attempts + pauses > 0"}
-}
+func (i Inbox) isNotDue() Condition { return Condition{SQL: "run_at > " + i.EndOfTick} }
 
 // isSafeToRun returns the condition that a message is not past its SafeUntil.
 func (i Inbox) isSafeToRun() Condition {
@@ -76,28 +74,32 @@ func (i Inbox) sources(ctx context.Context, e store.Executor) ([]string, error) 
 // countSource counts up to limit pending messages of a source, and as many dead letters.
 func (i Inbox) countSource(ctx context.Context, e store.Executor, source string, limit int64) (store.SourceBacklog, error) {
 	upToLimit := " LIMIT " + strconv.FormatInt(limit, 10)
-	query := `SELECT pending, retrying, dead, CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(` + i.Now + ` AS CHAR)
-FROM (SELECT COUNT(*) AS pending, COUNT(failed_at) AS retrying, MIN(received_at) AS received_at, MIN(run_at) AS run_at FROM (
+	query := `SELECT pending, retrying, dead, CAST(retrying_since AS CHAR),
+  CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(` + i.Now + ` AS CHAR)
+FROM (SELECT COUNT(*) AS pending, COUNT(failed_at) AS retrying, MIN(received_at) AS received_at, MIN(run_at) AS run_at,
+  MIN(CASE WHEN failed_at IS NOT NULL THEN received_at END) AS retrying_since FROM (
   SELECT run_at, received_at, failed_at FROM ` + i.Name + i.DueHint + ` WHERE source = ? AND ` + isPending.SQL + ` ORDER BY run_at` + upToLimit + `
 ) AS messages) AS p, (SELECT COUNT(*) AS dead, MIN(failed_at) AS failed_at FROM (
   SELECT failed_at FROM ` + i.Name + i.DeadOfSourceHint + ` WHERE source = ? AND ` + isDead.SQL + ` ORDER BY failed_at` + upToLimit + `
 ) AS letters) AS d`
 	var (
-		pending, retrying, dead          int64
-		receivedAt, runAt, failedAt, now time.Time
+		pending, retrying, dead                         int64
+		retryingSince, receivedAt, runAt, failedAt, now time.Time
 	)
-	scan := scanInto(&pending, &retrying, &dead, (*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*Time)(&now))
+	scan := scanInto(&pending, &retrying, &dead, (*optionalTime)(&retryingSince),
+		(*optionalTime)(&receivedAt), (*optionalTime)(&runAt), (*optionalTime)(&failedAt), (*Time)(&now))
 	if err := e.Query(ctx, scan, i.Bounded(query), source, source); err != nil {
 		return store.SourceBacklog{}, err
 	}
 	return store.SourceBacklog{
-		Source:        source,
-		Pending:       pending,
-		Retrying:      retrying,
-		Dead:          dead,
-		OldestPending: store.Age(receivedAt, now),
-		OldestDead:    store.Age(failedAt, now),
-		Overdue:       store.Age(runAt, now),
+		Source:         source,
+		Pending:        pending,
+		Retrying:       retrying,
+		Dead:           dead,
+		OldestPending:  store.Age(receivedAt, now),
+		OldestRetrying: store.Age(retryingSince, now),
+		OldestDead:     store.Age(failedAt, now),
+		Overdue:        store.Age(runAt, now),
 	}, nil
 }
 
@@ -162,16 +164,25 @@ func (i Inbox) DeadLetters(
 	return letters, i.WrapError("list dead letters", err)
 }
 
-// Waiting implements store.Inbox.
-func (i Inbox) Waiting(ctx context.Context, e store.Executor, scope store.Scope, after store.Position, limit int) ([]store.MessageSummary, error) {
+// PendingAfter implements store.Inbox. The order is that of MySQL's index, in which a NULL failed_at comes first.
+func (i Inbox) PendingAfter(ctx context.Context, e store.Executor, scope store.Scope, after store.Position, limit int) ([]store.MessageSummary, error) {
 	columns := []string{"run_at", "failed_at", "event_id", "body_hash"}
-	where := i.isWaiting().within(scope)
-	if !after.RunAt.IsZero() {
-		where = where.and(i.Compare(columns, ">", []any{formatTime(after.RunAt), formatTime(after.FailedAt), after.EventID, after.BodyHash[:]}))
+	runAt := formatTime(after.RunAt)
+	where := isPending.within(scope)
+	switch {
+	case after.RunAt.IsZero():
+	case after.FailedAt.IsZero():
+		hasLaterID := i.Compare([]string{"event_id", "body_hash"}, ">", []any{after.EventID, after.BodyHash[:]})
+		where = where.and(holds("run_at >=", runAt)).and(holds("run_at >", runAt).or(Condition{SQL: "failed_at IS NOT NULL"}).or(hasLaterID))
+	default:
+		where = where.and(i.Compare(columns, ">", []any{runAt, formatTime(after.FailedAt), after.EventID, after.BodyHash[:]}))
+	}
+	if scope.NotDue {
+		where = where.and(i.isNotDue())
 	}
 	query := i.selectSummaries() + i.indexHint(scope) + " WHERE " + where.SQL + " ORDER BY " + strings.Join(columns, ", ") + limitTo(limit)
-	waiting, err := summaries(ctx, e, i.read, query, where.args)
-	return waiting, i.WrapError("list waiting messages", err)
+	pending, err := summaries(ctx, e, i.read, query, where.args)
+	return pending, i.WrapError("list pending messages", err)
 }
 
 // Pending implements store.Inbox.
@@ -194,7 +205,8 @@ func limitTo(limit int) string { return " LIMIT " + strconv.Itoa(limit) }
 
 // selectSummaries returns the beginning of a query for [summaries], up to the table's name.
 func (i Inbox) selectSummaries() string {
-	return "SELECT event_id, source, body_hash, attempts, running, NOT " + i.isSafeToRun().SQL + ", last_error, " +
+	return "SELECT event_id, source, body_hash, attempts, pauses, running, NOT " + i.isSafeToRun().SQL + ", last_error, " +
+		"CAST(" + i.EndOfTick + " AS CHAR), " +
 		"CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(safe_until AS CHAR) FROM " + i.Name
 }
 
@@ -208,7 +220,7 @@ func summaries(ctx context.Context, e store.Executor, read readFunc, query strin
 			m    store.MessageSummary
 			hash []byte
 		)
-		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Attempts, &m.Running, &m.Expired, &m.LastError,
+		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Attempts, &m.Pauses, &m.Running, &m.Expired, &m.LastError, (*Time)(&m.ReadAt),
 			(*Time)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil))
 		copy(m.BodyHash[:], hash)
 		found = append(found, m)
@@ -230,12 +242,32 @@ func (i Inbox) readBounded(ctx context.Context, e store.Executor, scan func(*sql
 // Retry implements store.Inbox.
 func (i Inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	isForced := holds("safe_until <=", formatTime(batch.ExpiredBy))
-	where := isIn(batch).and(isDead.or(i.isWaiting())).and(i.isSafeToRun().or(isForced))
-	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.FromNow + ", attempts = 0, pauses = 0, " +
+	isRetryable := Condition{
+		SQL:  "(attempts + pauses > 0 OR run_at > " + i.FromNow + ") AND (NOT running OR run_at <= ?)",
+		args: []any{delay.Microseconds(), timeOrNull(batch.ReservedUntil)},
+	}
+	where := isIn(batch).and(isDead.or(i.isNotDue().and(isRetryable))).and(i.isSafeToRun().or(isForced))
+	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.FromNow + ", running = FALSE, attempts = 0, pauses = 0, " +
 		"safe_until = CASE WHEN " + i.isSafeToRun().SQL + " THEN safe_until END WHERE " + where.SQL
 	count, err := i.writeBatch(ctx, e, query, append([]any{delay.Microseconds()}, where.args...))
 	return count, i.WrapError("retry messages", err)
 }
+
+// Cancel implements store.Inbox.
+func (i Inbox) Cancel(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
+	const reason = "'" + store.CancelReason + "'"
+	const prefix = "'" + store.CancelPrefix + "'"
+	where := isIn(batch).and(Condition{SQL: "+run_at IS NOT NULL AND NOT (running AND " + i.isNotDue().SQL + ")"})
+	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = NULL, running = FALSE, failed_at = " + i.Now + `,
+  safe_until = COALESCE(safe_until, received_at),
+  last_error = CASE WHEN last_error IN ('', ` + reason + `) THEN ` + reason + `
+    ELSE ` + concat(prefix, "REPLACE(last_error, "+prefix+", '')") + ` END
+WHERE ` + where.SQL
+	count, err := i.writeBatch(ctx, e, query, where.args)
+	return count, i.WrapError("cancel messages", err)
+}
+
+func concat(a, b string) string { return "CONCAT(" + a + ", " + b + ")" }
 
 // Discard implements store.Inbox. The plus sign keeps SQLite from reading an index of all dead letters.
 func (i Inbox) Discard(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
@@ -263,7 +295,7 @@ func isIn(batch store.Batch) Condition {
 	for _, id := range batch.Messages {
 		listed.args = append(listed.args, messageArgs(id)...)
 	}
-	return listed.and(holds("failed_at <=", formatTime(batch.FailedBy)))
+	return listed.and(Condition{SQL: "failed_at IS NULL"}.or(holds("failed_at <=", timeOrNull(batch.FailedBy))))
 }
 
 // within adds the conditions of a scope.

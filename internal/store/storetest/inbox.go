@@ -35,6 +35,7 @@ func inboxTests() []testCase {
 		{name: "Backlog", run: withInbox(testInboxBacklog)},
 		{name: "Searches", run: withInbox(testInboxSearches)},
 		{name: "RetryAndDiscard", run: withInbox(testInboxRetryAndDiscard)},
+		{name: "Cancel", run: withInbox(testInboxCancel)},
 		{name: "MissingTable", run: testInboxMissingTable},
 	}
 }

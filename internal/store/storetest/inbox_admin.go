@@ -94,6 +94,8 @@ func testInboxBacklog(f inboxFixture) {
 		source := &backlog[i]
 		wantEqual(f.fixture, "whether OldestPending is set", source.OldestPending > 0, source.Pending > 0)
 		wantEqual(f.fixture, "whether OldestDead is set", source.OldestDead > 0, source.Dead > 0)
+		wantEqual(f.fixture, "whether OldestRetrying is set", source.OldestRetrying > 0, source.Retrying > 0)
+		source.OldestRetrying = source.OldestRetrying.Truncate(time.Hour)
 		source.OldestPending = source.OldestPending.Truncate(time.Hour)
 		source.OldestDead = source.OldestDead.Truncate(time.Hour)
 		source.Overdue = source.Overdue.Truncate(time.Hour)
@@ -126,8 +128,12 @@ func testInboxSearches(f inboxFixture) {
 	want("Pending in all sources", "new", "waiting with a suffix", "waiting")(f.inbox.Pending(f.ctx, f.e, store.Scope{}, 3))
 	want("Pending of an event", "new", "waiting")(f.inbox.Pending(f.ctx, f.e, store.Scope{EventID: "é"}, 10))
 	f.addWaiting(newMessage("b", "a", "waiting longer"))
-	want("Waiting", "waiting with a suffix")(f.inbox.Waiting(f.ctx, f.e, store.Scope{Source: "a"}, store.Position{}, 10))
-	want("Waiting after one", "waiting longer")(f.inbox.Waiting(f.ctx, f.e, store.Scope{Source: "b"}, f.summary(waiting.MessageID).Position, 10))
+	pendingAfter := func(scope store.Scope, after store.Position) ([]store.MessageSummary, error) {
+		return f.inbox.PendingAfter(f.ctx, f.e, scope, after, 10)
+	}
+	want("PendingAfter", "new", "waiting with a suffix", "running")(pendingAfter(store.Scope{Source: "a"}, store.Position{}))
+	want("PendingAfter with NotDue", "waiting with a suffix", "running")(pendingAfter(store.Scope{Source: "a", NotDue: true}, store.Position{}))
+	want("PendingAfter one", "waiting longer")(pendingAfter(store.Scope{Source: "b"}, f.summary(waiting.MessageID).Position))
 	wantEqual(f.fixture, "Running", f.summary(running.MessageID).Running, true)
 	f.wantTime("FailedAt before a failure", f.summary(running.MessageID).FailedAt, time.Time{})
 }
@@ -167,7 +173,14 @@ func testInboxRetryAndDiscard(f inboxFixture) {
 	forced := f.summary(expired.MessageID)
 	wantEqual(f.fixture, "Expired after a forced retry", forced.Expired, false)
 	wantEqual(f.fixture, "the delay", forced.RunAt.Sub(forced.FailedAt).Truncate(time.Hour), day)
-	wantCount("a second retry", 0)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+	wantCount("a slower retry", 0)(f.inbox.Retry(f.ctx, f.e, batch, 2*day))
+	wantCount("a faster retry", 1)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+
+	batch.ReservedUntil = running.RunAt.Add(day - time.Microsecond)
+	wantCount("a retry that ends an earlier reservation", 0)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+	batch.ReservedUntil = running.RunAt.Add(day)
+	wantCount("a retry that ends the reservation", 1)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+	wantEqual(f.fixture, "Running after that", f.mustBeDue(running.MessageID).Running, false)
 
 	wantCount("Discard of pending messages", 0)(f.inbox.Discard(f.ctx, f.e, batch))
 	batch.Messages = append(batch.Messages, unlisted.MessageID)
@@ -177,4 +190,41 @@ func testInboxRetryAndDiscard(f inboxFixture) {
 	batch.FailedBy = f.summary(failedLater.MessageID).FailedAt
 	wantCount("a forced retry before SafeUntil", 1)(f.inbox.Retry(f.ctx, f.e, batch, 0))
 	f.wantTime("SafeUntil after a needlessly forced retry", f.mustBeDue(failedLater.MessageID).SafeUntil, failedLater.ReadAt.Add(day))
+}
+
+func testInboxCancel(f inboxFixture) {
+	reserve := func(due store.DueMessage, duration time.Duration) bool {
+		reserved, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, due.RunAt.Add(duration))
+		f.noError("Reserve", err)
+		return reserved
+	}
+	wantCancelled := func(batch store.Batch, want int64) {
+		cancelled, err := f.inbox.Cancel(f.ctx, f.e, batch)
+		f.noError("Cancel", err)
+		wantEqual(f.fixture, "the result of Cancel", cancelled, want)
+	}
+	due := f.add(newMessage("a", "é", "due"))
+	f.add(newMessage("a", "é", "unlisted"))
+	running := f.add(newMessage("a", "running", "running"))
+	reserve(running, day)
+	killed := f.add(newMessage("a", "killed", "killed"))
+	reserve(killed, -time.Hour)
+	dead := f.addDeadLetter(newMessage("a", "dead", "dead"), day)
+	waiting := f.addWaiting(newMessage("a", "waiting", "waiting"))
+	previousError := f.summary(waiting.MessageID).LastError
+	batch := store.Batch{Messages: []store.MessageID{due.MessageID, running.MessageID, killed.MessageID, dead.MessageID, waiting.MessageID}}
+
+	wantCancelled(batch, 2) // The waiting message has failed after FailedBy.
+	wantEqual(f.fixture, "whether a worker gets a message that it had polled", reserve(due, day), false)
+	wantEqual(f.fixture, "Running of a dead letter", f.summary(killed.MessageID).Running, false)
+	batch.FailedBy = due.RunAt.Add(day)
+	wantCancelled(batch, 1)
+
+	// A second round does not add to the errors.
+	_, err := f.inbox.Retry(f.ctx, f.e, batch, 0)
+	f.noError("Retry", err)
+	wantCancelled(batch, 4)
+	wantEqual(f.fixture, "the error", f.summary(due.MessageID).LastError, store.CancelReason)
+	wantEqual(f.fixture, "the error after a failure", f.summary(waiting.MessageID).LastError, store.CancelPrefix+previousError)
+	f.wantTime("SafeUntil", f.summary(due.MessageID).SafeUntil, due.SafeUntil)
 }

@@ -104,3 +104,13 @@ func appendLineBreak(out []byte, depth int) []byte {
 	}
 	return out
 }
+
+// Excerpt is [Line] for at most limit characters. It removes the middle, because a wrapped error ends with its cause.
+func Excerpt(text string, limit int) string {
+	line := []rune(Line(text))
+	if len(line) <= limit {
+		return string(line)
+	}
+	half := (limit - 1) / 2
+	return string(line[:half]) + "…" + string(line[len(line)-half:])
+}

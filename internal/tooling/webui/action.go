@@ -26,17 +26,21 @@ type action struct {
 
 	// subcommand is the equivalent in the CLI.
 	subcommand string
+
+	// changes has the kinds of events that the action can change.
+	changes triage.Kinds
 }
 
 var (
-	retryAction   = &action{Name: "retry", Label: "Retry", PastTense: "Retried", subcommand: "retry"}
-	discardAction = &action{Name: "discard", Label: "Discard", PastTense: "Discarded", Deletes: true, subcommand: "discard"}
-	dismissAction = &action{Name: "dismiss", Label: "Dismiss", PastTense: "Dismissed", Deletes: true, subcommand: "discard"}
+	retryAction   = &action{Name: "retry", Label: "Retry", PastTense: "Retried", subcommand: "retry", changes: triage.Retryable}
+	cancelAction  = &action{Name: "cancel", Label: "Cancel", PastTense: "Cancelled", subcommand: "cancel", changes: triage.Cancellable}
+	discardAction = &action{Name: "discard", Label: "Discard", PastTense: "Discarded", Deletes: true, subcommand: "discard", changes: triage.DeadLetters}
+	dismissAction = &action{Name: "dismiss", Label: "Dismiss", PastTense: "Dismissed", Deletes: true, subcommand: "discard", changes: triage.Failures}
 )
 
 // actionNamed returns nil for an unknown name.
 func actionNamed(name string) *action {
-	for _, a := range []*action{retryAction, discardAction, dismissAction} {
+	for _, a := range []*action{retryAction, cancelAction, discardAction, dismissAction} {
 		if a.Name == name {
 			return a
 		}
@@ -57,7 +61,7 @@ func (p *page) actionLinks(f filter) []actionLink {
 		return nil
 	}
 	var links []actionLink
-	for _, a := range f.View.actions {
+	for _, a := range f.actions() {
 		links = append(links, actionLink{action: a, URL: "?confirm=" + a.Name + "&" + f.query().Encode()})
 	}
 	return links
@@ -67,7 +71,7 @@ func (p *page) actionLinks(f filter) []actionLink {
 const maxFormBytes = 256 << 10
 
 // serveAction carries out a confirmed order, and redirects to its result. Repeating the request is harmless, because
-// the selection excludes the events that have failed after the confirmation.
+// the selection excludes the events that have failed or arrived after the confirmation.
 func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
 	ctx := r.Context()
 	r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
@@ -79,11 +83,9 @@ func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
 
 	// These are warnings, because GORM's default level omits information. The first remains if the process is killed.
 	h.db.Logger.Warn(ctx, "idempotency web UI: %v: started", request)
-	counts, err := h.run(ctx, request)
-	result := actionResult{Action: request.action, Changed: counts.Total(), Interrupted: err != nil}
-	if request.action == retryAction {
-		result.Skipped = counts.Expired
-	}
+	result, err := h.run(ctx, request)
+	result.Action = request.action
+	result.Interrupted = err != nil
 	if err != nil {
 		h.db.Logger.Warn(ctx, "idempotency web UI: %v: stopped, changed=%d skipped=%d: %v", request, result.Changed, result.Skipped, err)
 	} else {
@@ -116,15 +118,22 @@ func (h handler) parseAction(r *http.Request) (actionRequest, error) {
 	return request, h.config.checkErrorAccess(confirmed.Selection)
 }
 
-func (h handler) run(ctx context.Context, request actionRequest) (triage.Counts, error) {
-	target, err := triage.Of(h.db)
+// run returns the counts of the result, also with an error.
+func (h handler) run(ctx context.Context, request actionRequest) (actionResult, error) {
+	t, err := triage.Of(h.db)
 	if err != nil {
-		return triage.Counts{}, err
+		return actionResult{}, err
 	}
-	if request.action == retryAction {
-		return target.Retry(ctx, request.Selection, triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate})
+	switch request.action {
+	case retryAction:
+		done, err := t.Retry(ctx, request.Selection, triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate})
+		return actionResult{Changed: done.Total(), Skipped: done.Expired}, err
+	case cancelAction:
+		done, err := t.Cancel(ctx, request.Selection, nil)
+		return actionResult{Changed: done.Cancelled, Skipped: done.Remaining.Total()}, err
 	}
-	return target.Discard(ctx, request.Selection, nil)
+	done, err := t.Discard(ctx, request.Selection, nil)
+	return actionResult{Changed: done.Total()}, err
 }
 
 // String describes the request for the log, on one line. It omits the error filter's text and the payload's hash.
@@ -156,7 +165,9 @@ func (r actionRequest) String() string {
 	addFlag("one_payload", r.Selection.BodyHash != [32]byte{})
 	addTime("since", r.Selection.Since)
 	addTime("until", r.Selection.Until)
-	addTime("newest", cmp.Or(r.Selection.Counted.DeadLetter, r.Selection.Counted.Waiting, r.Selection.Counted.Failure))
+	addTime("received_since", r.Selection.ReceivedSince)
+	addTime("received_until", r.Selection.ReceivedUntil)
+	addTime("newest", cmp.Or(r.Selection.Counted.DeadLetter, r.Selection.Counted.Waiting, r.Selection.Counted.Failure, r.Selection.Counted.Receipt))
 	addFlag("error_filter", r.Selection.ErrorContains != "")
 	addText("group", r.Selection.Group)
 	addFlag("force", r.force)
@@ -169,7 +180,8 @@ type actionResult struct {
 	Action  *action
 	Changed int64
 
-	// Skipped is the number of messages that were not retried, because their keys may have expired.
+	// Skipped is the number of messages that were not retried, because their keys may have expired, or that are
+	// still pending after a cancellation.
 	Skipped int64
 
 	Interrupted bool

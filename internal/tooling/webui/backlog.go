@@ -31,6 +31,7 @@ type backlogCell struct {
 	URL     string
 	Count   int64
 	Oldest  time.Duration
+	Failing int64
 	Stalled bool
 	View    *view
 
@@ -121,6 +122,7 @@ func newBacklogCell(v *view, counts doctor.SourceBacklog) backlogCell {
 	case pendingView:
 		cell.Count = counts.Pending
 		cell.Oldest = counts.OldestPending
+		cell.Failing = counts.Retrying
 		cell.Stalled = counts.Stalled()
 	}
 	return cell

@@ -24,7 +24,7 @@ func (p *page) command(subcommand string, arguments ...string) string {
 
 // ShowCommand returns the command that prints the event of the page.
 func (p *page) ShowCommand(flags ...string) string {
-	return p.command("show", slices.Concat(flags, keyArguments(p.Event.Source, p.Event.ID))...)
+	return p.command("show", slices.Concat(flags, keyArguments(p.Event.Key.Source, p.Event.Key.EventID))...)
 }
 
 // ListCommand returns the command that lists the messages of the view, with their errors.
@@ -63,7 +63,11 @@ func (p *page) ActionCommands(f filter) []string {
 		arguments = []string{"--all"}
 	}
 	var commands []string
-	for _, a := range f.View.actions {
+	byReceipt := f.selection() != f.Selection
+	for _, a := range f.actions() {
+		if byReceipt && a == retryAction { // That command's period applies to the last failure.
+			continue
+		}
 		commands = append(commands, p.command(a.subcommand, arguments...))
 	}
 	return commands

@@ -21,6 +21,9 @@ type confirmation struct {
 	Count   int64
 	Expired int64
 
+	// Cancelled is the number of cancelled messages that a retry would release.
+	Cancelled int64
+
 	Groups groupList
 
 	// Duration is how long the workers need at least for a retry.
@@ -52,12 +55,16 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 		return err
 	}
 
+	selection := p.Filter.selection()
+	if requested == retryAction {
+		selection.Kinds &= triage.Retryable
+	}
 	var summary triage.Summary
 	var err error
 	if query.Has("count") {
-		summary, err = p.triage.Count(ctx, p.Filter.Selection, nil)
+		summary, err = p.triage.Count(ctx, selection, nil)
 	} else {
-		summary, err = p.triage.Summarize(ctx, p.Filter.Selection)
+		summary, err = p.triage.Summarize(ctx, selection)
 	}
 	if err != nil {
 		return err
@@ -66,6 +73,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	c := &confirmation{Action: requested, Count: summary.Total(), Groups: p.newGroupList(summary)}
 	if requested == retryAction {
 		c.Expired = summary.Expired
+		c.Cancelled = summary.Cancelled()
 		c.Duration = triage.Spread(c.Count, triage.DefaultRate).Round(time.Second)
 	}
 	switch {
@@ -81,7 +89,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 
 // Subject describes the selected events, such as "3 dead letters".
 func (p *page) Subject(count int64) string {
-	if p.Filter.View == pendingView {
+	if p.Filter.View == pendingView && p.Confirmation.Action == retryAction {
 		return plural(count, "waiting message")
 	}
 	return plural(count, p.Filter.View.Noun)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/url"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -23,7 +24,7 @@ type view struct {
 	// Noun names one event of the list.
 	Noun string
 
-	// kind is what the view's groups and actions apply to.
+	// kind is what the view lists.
 	kind triage.Kinds
 
 	actions []*action
@@ -32,7 +33,7 @@ type view struct {
 var (
 	failuresView = &view{Parameter: "failed", Title: "Failures", Noun: "unresolved failure", kind: triage.Failures, actions: []*action{dismissAction}}
 	deadView     = &view{Parameter: "dead", Title: "Dead letters", Noun: "dead letter", kind: triage.DeadLetters, actions: []*action{retryAction, discardAction}}
-	pendingView  = &view{Parameter: "pending", Title: "Pending", Noun: "pending message", kind: triage.Waiting, actions: []*action{retryAction}}
+	pendingView  = &view{Parameter: "pending", Title: "Pending", Noun: "pending message", kind: triage.AllPending, actions: []*action{retryAction, cancelAction}}
 
 	views = []*view{failuresView, deadView, pendingView}
 )
@@ -47,10 +48,18 @@ func viewOf(query url.Values) *view {
 	return nil
 }
 
+// TimeLabel names the time to which the view's period applies.
+func (v *view) TimeLabel() string {
+	if v.HasFailureTimes() {
+		return "Failed"
+	}
+	return "Received"
+}
+
 // InInbox reports whether the view lists messages.
 func (v *view) InInbox() bool { return v != failuresView }
 
-// HasFailureTimes reports whether every event of the view has failed, so that it can be filtered by that time.
+// HasFailureTimes reports whether every event of the view has failed. Otherwise its period applies to the receipt.
 func (v *view) HasFailureTimes() bool { return v != pendingView }
 
 // filter selects the events of a view. It is what the URL of a list or a confirmation specifies.
@@ -62,6 +71,19 @@ type filter struct {
 
 func newFilter(v *view, key store.Key) filter {
 	return filter{View: v, Selection: triage.Selection{Kinds: v.kind, Source: key.Source, EventID: key.EventID}}
+}
+
+// selection returns the selection for a query of the filter's events.
+func (f filter) selection() triage.Selection {
+	if f.View.HasFailureTimes() {
+		return f.Selection
+	}
+	return f.ByReceipt()
+}
+
+// actions returns those of the view that can change the filter's kinds of events.
+func (f filter) actions() []*action {
+	return slices.DeleteFunc(slices.Clone(f.View.actions), func(a *action) bool { return a.changes&f.Kinds == 0 })
 }
 
 // filterParameters are the query parameters of a filter, other than its view.
@@ -109,11 +131,7 @@ func parseFilter(v *view, query url.Values) (filter, error) {
 	if f.Until, err = parseTime(query, "until"); err != nil {
 		return f, err
 	}
-	hasTimes := !f.Since.IsZero() || !f.Until.IsZero()
-	switch {
-	case hasTimes && !v.HasFailureTimes():
-		return f, badRequest("Pending messages cannot be filtered by time.")
-	case !f.Until.IsZero() && !f.Since.Before(f.Until):
+	if !f.Until.IsZero() && !f.Since.Before(f.Until) {
 		return f, badRequest("The start of the period must be before its end.")
 	}
 	return f, nil
@@ -207,9 +225,8 @@ func (f filter) isOnlyBySource() bool { return f == newFilter(f.View, store.Key{
 
 // checkErrorAccess rejects a selection whose result would reveal the hidden error of a message.
 func (c Config) checkErrorAccess(selection triage.Selection) error {
-	usesError := selection.ErrorContains != "" || selection.Group != ""
 	hasMessages := selection.Kinds&^triage.Failures != 0
-	if usesError && hasMessages && !c.Errors.Enabled {
+	if selection.UsesError() && hasMessages && !c.Errors.Enabled {
 		return featureOff("Messages cannot be selected by their errors, which are hidden. To show them, use", c.Errors)
 	}
 	return nil

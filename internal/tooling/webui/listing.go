@@ -2,7 +2,6 @@ package webui
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -24,8 +23,8 @@ type listing struct {
 	Count        int64
 	IsLowerBound bool
 
-	// Actionable is the number of events that the groups and the actions apply to. It can be a lower bound.
-	Actionable int64
+	// Failing is the number of pending messages that have failed. It is a lower bound if the groups are partial.
+	Failing int64
 
 	Groups groupList
 
@@ -68,24 +67,17 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	before := parseCursor(query)
 	p.IsOlderPage = !before.IsZero()
 
-	// This completes the menu and the count. Failures do not need it, and the summary of waiting messages already counts them.
-	if p.Filter.View == deadView {
+	if p.Filter.View.InInbox() { // This completes the menu and the count.
 		if err := p.countBacklog(ctx); err != nil {
 			return err
 		}
 	}
-	summary, err := p.triage.Summarize(ctx, p.Filter.Selection)
-	if err != nil {
-		return err
-	}
-	l := &listing{Actionable: summary.Total(), Groups: p.newGroupList(summary)}
-	if summary.Total() > 0 || summary.Partial {
-		l.Actions = p.actionLinks(p.Filter)
-	}
+	var l *listing
+	var err error
 	if p.Filter.View == pendingView {
-		err = p.listPending(ctx, l)
+		l, err = p.listPending(ctx)
 	} else {
-		err = p.listFailed(ctx, l, summary, before)
+		l, err = p.listFailed(ctx, before)
 	}
 	if err != nil {
 		return err
@@ -115,7 +107,7 @@ func (p *page) loadFilter(query url.Values) error {
 	switch {
 	case !p.Filter.View.InInbox():
 		return p.tables.Failures
-	case errors.Is(p.tables.Inbox, store.ErrNoInbox):
+	case p.tables.LacksInbox():
 		return &requestError{status: http.StatusNotFound, message: "This database has no inbox table, so it has no dead letters or pending messages."}
 	case p.tables.Inbox != nil:
 		return fmt.Errorf("%w: %w", errInboxUnreadable, p.tables.Inbox)
@@ -124,41 +116,47 @@ func (p *page) loadFilter(query url.Values) error {
 }
 
 // listFailed lists one page of failures or dead letters, with a link to the next.
-func (p *page) listFailed(ctx context.Context, l *listing, summary triage.Summary, before store.Cursor) error {
+func (p *page) listFailed(ctx context.Context, before store.Cursor) (*listing, error) {
+	summary, err := p.triage.Summarize(ctx, p.Filter.Selection)
+	if err != nil {
+		return nil, err
+	}
 	// The URL omits the hash of the payload, which would confirm a guess of it. A row could be skipped only if it has
 	// the same event and the same microsecond as the previous one, and both link to the same page.
 	found, err := p.triage.List(ctx, p.Filter.Selection, triage.Cursor{Time: before.Time, Key: before.Key}, pageSize)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	l.Rows = p.eventRows(found.Events)
-	l.Count = summary.Total()
-	l.IsLowerBound = summary.Partial
-	l.StoppedEarly = found.Partial
 	if !found.Next.IsZero() {
 		p.OlderURL = urlBefore(p.Filter.query(), store.Cursor{Time: found.Next.Time, Key: found.Next.Key})
 	}
-	return nil
+	return p.newListing(found, summary), nil
 }
 
 // listPending lists the messages that are due first. There is no next page, because workers keep changing the order.
-func (p *page) listPending(ctx context.Context, l *listing) error {
-	found, err := p.triage.ListPending(ctx, p.Filter.Selection, queryLimit)
+func (p *page) listPending(ctx context.Context) (*listing, error) {
+	found, err := p.triage.ListPending(ctx, p.Filter.selection(), pageSize)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	var sources []string
-	for _, m := range found.Events {
-		sources = append(sources, m.Key.Source)
+	summary := triage.SummaryOf(found.Events)
+	summary.Partial = found.Partial
+	if len(found.Events) >= pageSize {
+		found = triage.Page{Events: found.Events[:pageSize]}
 	}
-	p.addSources(sources)
+	return p.newListing(found, summary), nil
+}
 
-	matches := newResults(p.eventRows(found.Events), pageSize)
-	l.Rows = matches.Rows
-	l.Count = int64(matches.matches)
-	l.IsLowerBound = matches.isLowerBound || found.Partial
-	l.StoppedEarly = found.Partial
-	return nil
+func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
+	return &listing{
+		Rows:         p.eventRows(found.Events),
+		StoppedEarly: found.Partial,
+		Count:        summary.Total(),
+		IsLowerBound: summary.Partial,
+		Failing:      summary.Failing,
+		Groups:       p.newGroupList(summary),
+		Actions:      p.actionLinks(p.Filter),
+	}
 }
 
 // newGroupList returns no groups if the errors are hidden.
@@ -170,6 +168,9 @@ func (p *page) newGroupList(summary triage.Summary) groupList {
 	list := groupList{Omitted: int64(len(summary.Groups) - len(shown)), Partial: summary.Partial}
 	for _, group := range shown {
 		narrowed := p.Filter.WithGroup(group.ID)
+		if !summary.Partial {
+			narrowed.Kinds = group.Kinds
+		}
 		list.Rows = append(list.Rows, groupRow{Group: group, URL: narrowed.URL(), Actions: p.actionLinks(narrowed)})
 		list.TextOmitted = list.TextOmitted || group.TextOmitted
 	}

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -17,7 +16,7 @@ const maxMessages = 10
 type message struct {
 	triage.Event
 
-	// Target is set if an action applies to the message.
+	// Target has the actions that apply to the message, if any.
 	Target *target
 
 	// Payload is nil if payloads are hidden, or if the message has just been deleted.
@@ -39,32 +38,20 @@ type payload struct {
 
 // loadMessages adds the messages of the inbox to an event.
 func (p *page) loadMessages(ctx context.Context, e *event) error {
-	if !p.HasInbox() || e.ID == "" {
-		return nil
-	}
-	key := store.Key{Source: e.Source, EventID: e.ID}
-	found, err := p.triage.FindMessages(ctx, key)
-	if err != nil {
-		return err
-	}
-	found = slices.DeleteFunc(found, func(m triage.Event) bool { return m.Key != key }) // It also finds longer IDs.
+	found := e.Record.Messages
 	shown := found[:min(len(found), maxMessages)]
 	e.OmittedMessages = int64(len(found) - len(shown))
 
 	for _, stored := range shown {
 		m := message{Event: p.redact(stored)}
-		f := newFilter(m.view(), key)
+		f := newFilter(m.view(), e.Key)
 		if len(found) > 1 {
 			f.BodyHash = stored.BodyHash
 		}
-		selected, err := p.triage.Summarize(ctx, f.Selection) // A pending message can be retried only during its backoff.
-		if err != nil {
-			return err
-		}
-		if selected.Total() > 0 {
-			m.Target = p.newTarget(f)
-		}
+		f.Kinds = stored.Kind
+		m.Target = p.newTarget(f)
 		if p.Payloads.Enabled {
+			var err error
 			m.Payload, err = p.loadPayload(ctx, stored)
 			if err != nil {
 				return err

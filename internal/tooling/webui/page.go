@@ -2,7 +2,6 @@ package webui
 
 import (
 	"context"
-	"errors"
 	"html/template"
 	"net/url"
 	"slices"
@@ -170,9 +169,7 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 func (p *page) HasInbox() bool { return p.tables != nil && p.tables.Inbox == nil }
 
 // InboxUnknown reports whether the inbox table exists, but cannot be read.
-func (p *page) InboxUnknown() bool {
-	return p.tables != nil && p.tables.Inbox != nil && !errors.Is(p.tables.Inbox, store.ErrNoInbox)
-}
+func (p *page) InboxUnknown() bool { return p.tables != nil && p.tables.HidesMessages() }
 
 // Views returns the entries of the navigation.
 func (p *page) Views() []*view {
@@ -190,7 +187,7 @@ func (p *page) loadDetails(ctx context.Context, query url.Values) error {
 		if err := p.loadEvent(ctx, store.Key{Source: p.Source, EventID: candidate}); err != nil {
 			return err
 		}
-		if p.Event.found() {
+		if p.Event.Exists() {
 			return nil
 		}
 	}

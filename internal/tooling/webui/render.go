@@ -6,7 +6,6 @@ import (
 	"crypto/sha256"
 	"embed"
 	"encoding/base64"
-	"fmt"
 	"html/template"
 	"net/http"
 	"time"
@@ -33,20 +32,13 @@ var pageTemplate = template.Must(template.New("page.html").Funcs(template.FuncMa
 	"reason":  triage.DescribeReason,
 	"line":    sanitize.Line,
 	"text":    sanitize.Text,
-	"excerpt": excerpt,
+	"excerpt": func(text string) string { return sanitize.Excerpt(text, maxExcerpt) },
 
 	"maxScanned": func() int64 { return triage.MaxScanned },
 }).ParseFS(templates, "templates/*.html"))
 
-// excerpt returns the start of a text as a single line, for a list.
-func excerpt(text string) string {
-	const maxRunes = 300
-	line := sanitize.Line(text)
-	if start := fmt.Sprintf("%.*s", maxRunes, line); start != line {
-		return start + "…"
-	}
-	return line
-}
+// maxExcerpt is the number of characters of an error in a list.
+const maxExcerpt = 300
 
 // plural formats a count with a regular noun, such as "1 event" or "1,200 events".
 func plural(count int64, noun string) string {

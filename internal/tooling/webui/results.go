@@ -117,7 +117,7 @@ func (p *page) eventRows(events []triage.Event) []row {
 		case e.State == triage.Dead:
 			r.State = "dead letter"
 			r.Tone = toneBad
-		case e.State == triage.Pending && e.Running:
+		case e.IsRunning():
 			r.State = "running"
 			r.Tone = toneInFlight
 			r.At = time.Time{}

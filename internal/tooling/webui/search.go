@@ -140,13 +140,14 @@ func (p *page) listMessages(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	pending.Events = pending.Events[:min(len(pending.Events), limit)]
 	for _, m := range slices.Concat(dead.Events, pending.Events) {
 		isListed := slices.ContainsFunc(found, func(other triage.Event) bool { return other.Key == m.Key && other.BodyHash == m.BodyHash })
 		if !isListed {
 			found = append(found, m)
 		}
 	}
-	p.SkippedMessages = dead.Partial || pending.Partial
+	p.SkippedMessages = dead.Partial || pending.Partial && len(pending.Events) < limit
 	p.Messages = newResults(p.eventRows(found), p.previewSize())
 	p.Messages.isLowerBound = p.SkippedMessages || len(dead.Events) == limit || len(pending.Events) == limit
 	return nil

@@ -80,19 +80,11 @@ func (p *page) checkSource(ctx context.Context, query url.Values) error {
 	}
 
 	// The list of sources is bounded, so it does not prove that a source is unknown.
-	anyEvent := store.Filter{Source: p.Source, Limit: 1}
-	found, err := p.admin.ListKeys(ctx, anyEvent)
-	if err != nil {
-		return err
-	}
-	failures, err := p.admin.ListFailures(ctx, anyEvent)
-	if err != nil && !errors.Is(err, store.ErrFailuresInaccessible) {
-		return err
-	}
-	if len(found.Keys) == 0 && len(failures) == 0 {
+	inUse, err := p.triage.HasEvents(ctx, p.Source)
+	if err == nil && !inUse {
 		p.UnknownSource = newUnknownSource(p.Source, p.sources, query)
 	}
-	return nil
+	return err
 }
 
 func newUnknownSource(name string, known []string, query url.Values) *unknownSource {

@@ -1,0 +1,64 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+func TestCancelOfASelection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.deliver("shop", "later: bank is down", "failing", "old")
+		i.add("shop", "bad", "a", "b")
+		i.add("stripe", "good", "other")
+		i.backdate("received_at", "old")
+		i.run(
+			lookupCase{args: words("cancel", "-y"), status: exitFailed, want: words("requires an event")},
+			lookupCase{args: words("cancel", "--source", "", "-y"), status: exitFailed, want: words("the value is empty")},
+			lookupCase{args: words("cancel", "--source", "shpo", "-y"), status: exitFailed, want: words("unknown source")},
+			lookupCase{args: words("cancel", "--all"), status: exitFailed, want: words("This cancels 5 messages", "--yes")},
+			lookupCase{args: words("cancel", "--error", "BANK", "--dry-run"), want: words("would cancel 2 messages.")},
+			lookupCase{args: words("discard", "--all", "-y"), status: exitFailed, want: words("idempotency cancel")},
+		)
+		i.assertState(incidentState{pending: 5})
+
+		recent := words("cancel", "--source", "shop", "--since", "1h", "-y")
+		i.run(
+			lookupCase{args: recent, want: words("Found 3 pending messages:\n  2  shop: (no failed attempt)\n  1  shop: later", "Cancelled 3 messages.")},
+			lookupCase{args: recent, status: exitFailed, want: words("there are no pending messages", "a receipt since")},
+			lookupCase{args: words("list", "--dead"), want: words("3  cancelled by an operator")},
+			lookupCase{args: words("show", "failing"), status: exitFailed, want: words("cancelled by an operator", "bank is down")},
+		)
+		i.fixAndAssertEffects("other")
+		i.run(
+			lookupCase{args: words("discard", "b", "-y"), want: words("Discarded 1 dead letter.")},
+			lookupCase{args: words("retry", "--all", "-y"), want: words("includes 2 messages that an operator has cancelled")},
+		)
+		i.fixAndAssertEffects("other", "a", "failing", "old")
+	})
+}
+
+func TestCancelReportsWhatItCouldNotStop(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		runSteps(t, dsn, []step{{args: "cancel --all -y", status: exitFindings, want: "does not exist"}})
+		seedEveryState(t, dsn)
+		runSteps(t, dsn, []step{
+			{args: "cancel evt_processed -y", status: exitFailed, want: "has already been processed"},
+			{args: "cancel evt_dead -y", status: exitFailed, want: "it is a dead letter"},
+			{args: "cancel evt_failed -y", status: exitFailed, want: "only a pending message"},
+			{args: "cancel evt_running -y", status: exitFailed, want: `Cancelled 0|Still running: event "evt_running"|could not stop 1 running message`},
+			{args: "cancel --source shop evt_stalled -y", want: "Cancelled 1 message."},
+		})
+		got := captureStreams(t, dsn, "cancel", "--all", "-y", "--json")
+		const want = `"matched":{"pending_messages":2},"cancelled":{"pending_messages":1},"remaining":{"pending_messages":1},` +
+			`"running":[{"source":"shop","event_id":"evt_running"}]`
+		if got.status != exitFailed || !strings.Contains(strings.Join(strings.Fields(got.stdout), ""), want) {
+			t.Errorf("got %+v, want status 1 and %s", got, want)
+		}
+	})
+}

@@ -1,0 +1,134 @@
+package triage
+
+import (
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Kinds is a set of kinds of events.
+type Kinds uint8
+
+// The kinds. A pending message is waiting for the time of its next attempt, is due and waiting for a worker, or is running.
+const (
+	Failures Kinds = 1 << iota
+	DeadLetters
+	Waiting
+	Due
+	Running
+
+	AllPending = Waiting | Due | Running
+)
+
+// These are the kinds that an action normally changes.
+const (
+	Retryable   = DeadLetters | Waiting
+	Cancellable = Waiting | Due
+	Discardable = DeadLetters | Failures
+)
+
+// Selection selects events. A zero field other than Kinds matches all of them.
+type Selection struct {
+	Kinds Kinds
+
+	Source   string
+	EventID  string
+	BodyHash [32]byte
+
+	// IDContains is a part of the event ID.
+	IDContains string
+
+	// Since and Until limit the time of the last failure. Only Since is inclusive.
+	Since time.Time
+	Until time.Time
+
+	// ReceivedSince and ReceivedUntil likewise limit the time of a message's receipt.
+	ReceivedSince time.Time `json:",omitzero"`
+	ReceivedUntil time.Time `json:",omitzero"`
+
+	// ErrorContains is a part of the error, in any case.
+	ErrorContains string
+
+	// Group is a result of [Event.Group].
+	Group string
+
+	// Counted is set only in [Summary.Confirmed].
+	Counted Newest
+}
+
+// Newest has the time of the newest failure for each kind of event. One time for all would not do, because the kinds
+// are not read at the same instant.
+type Newest struct {
+	Failure    time.Time
+	DeadLetter time.Time
+	Waiting    time.Time
+
+	// Receipt is when the newest pending message was received.
+	Receipt time.Time `json:",omitzero"`
+
+	// Expiry is the latest SafeUntil of an expired message.
+	Expiry time.Time
+}
+
+// expiredAfterCount reports whether an expired message was not counted as such. It is false if there was no count.
+func (s Selection) expiredAfterCount(message Event) bool {
+	return s.wasCounted() && message.SafeUntil.After(s.Counted.Expiry)
+}
+
+// failedAfterCount is expiredAfterCount for the last failure of a pending message.
+func (s Selection) failedAfterCount(message Event) bool {
+	return s.wasCounted() && message.FailedAt.After(s.Counted.Waiting)
+}
+
+// receivedAfterCount is expiredAfterCount for the receipt of a pending message.
+func (s Selection) receivedAfterCount(message Event) bool {
+	return s.wasCounted() && message.FirstAt.After(s.Counted.Receipt)
+}
+
+func (s Selection) wasCounted() bool { return s.Counted != Newest{} }
+
+// UsesError reports whether the selection depends on the errors of its events.
+func (s Selection) UsesError() bool { return s.ErrorContains != "" || s.Group != "" }
+
+// ByReceipt returns the selection with its period applied to the time of receipt, instead of the last failure.
+func (s Selection) ByReceipt() Selection {
+	s.ReceivedSince = s.Since
+	s.ReceivedUntil = s.Until
+	s.Since = time.Time{}
+	s.Until = time.Time{}
+	return s
+}
+
+// upTo ends the selection after the events that failed at a time, unless that is zero.
+func (s Selection) upTo(newest time.Time) Selection {
+	if !newest.IsZero() {
+		s.Until = newest.Add(time.Microsecond)
+	}
+	return s
+}
+
+// scope returns the part of the selection that the inbox's queries apply.
+func (s Selection) scope() store.Scope {
+	return store.Scope{Source: s.Source, EventID: s.EventID, Since: s.Since, Until: s.Until}
+}
+
+// matchesRest applies the part of the selection that no query does.
+func (s Selection) matchesRest(event Event) bool {
+	switch {
+	case s.Kinds&event.Kind == 0, !isBetween(event.FirstAt, s.ReceivedSince, s.ReceivedUntil):
+		return false
+	case s.BodyHash != [32]byte{} && s.BodyHash != event.BodyHash:
+		return false
+	case !strings.Contains(event.Key.EventID, s.IDContains):
+		return false
+	case s.Group != "" && s.Group != event.Group():
+		return false
+	}
+	return s.ErrorContains == "" || event.errorContains(s.ErrorContains)
+}
+
+// isBetween includes since, and ignores a zero until.
+func isBetween(at, since, until time.Time) bool {
+	return !at.Before(since) && (until.IsZero() || at.Before(until))
+}

@@ -1,0 +1,252 @@
+package triage
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Counts is a number of events, by kind.
+type Counts struct {
+	Failures int64
+	Dead     int64
+	Waiting  int64
+	Due      int64
+	Running  int64
+
+	// Expired is the number of messages whose retry must be forced.
+	Expired int64
+}
+
+// Total returns the sum of the kinds.
+func (c Counts) Total() int64 { return c.Failures + c.Dead + c.Pending() }
+
+// Pending returns the number of pending messages.
+func (c Counts) Pending() int64 { return c.Waiting + c.Due + c.Running }
+
+func (c Counts) plus(kind Kinds, count int64) Counts {
+	switch kind {
+	case Failures:
+		c.Failures += count
+	case DeadLetters:
+		c.Dead += count
+	case Waiting:
+		c.Waiting += count
+	case Due:
+		c.Due += count
+	case Running:
+		c.Running += count
+	}
+	return c
+}
+
+// Summary describes a selection.
+type Summary struct {
+	Counts
+
+	// Failing is the number of pending messages that have failed before.
+	Failing int64
+
+	// RunningKeys has the keys of up to maxRunningKeys running messages.
+	RunningKeys []store.Key
+
+	// Groups has up to MaxScanned reasons, the most frequent first.
+	Groups []Group
+
+	// Partial reports that only MaxScanned events were read.
+	Partial bool
+
+	// Confirmed makes an action omit the events that fail or arrive after the summary was made, so that it affects
+	// nothing that an operator has not agreed to. It selects nothing if nothing was found.
+	Confirmed Selection
+}
+
+const maxRunningKeys = 100
+
+// Cancelled returns the number of messages that an operator has cancelled.
+func (s Summary) Cancelled() int64 {
+	for _, group := range s.Groups {
+		if group.Reason == store.CancelReason {
+			return group.Count
+		}
+	}
+	return 0
+}
+
+// Group is the events of a [Summary] that have the same reason, apart from IDs.
+type Group struct {
+	// ID is the value for Selection.Group.
+	ID string
+
+	// Reason is masked only if the events have different ones.
+	Reason string
+
+	TextOmitted bool
+	Count       int64
+
+	// Kinds has the kinds of its events.
+	Kinds Kinds
+
+	// Sources has up to store.MaxSources names, sorted.
+	Sources []string
+
+	// Newest is the time of the last failure. It is zero for the pending messages that have not failed.
+	Newest time.Time
+}
+
+// Label returns the reason, or a description of a group that has none.
+func (g Group) Label() string {
+	if g.Newest.IsZero() {
+		return "(no failed attempt)"
+	}
+	return cmp.Or(g.Reason, "(no text)")
+}
+
+func later(a, b time.Time) time.Time {
+	if b.After(a) {
+		return b
+	}
+	return a
+}
+
+// Summarize describes a selection from its first MaxScanned events.
+func (t Triage) Summarize(ctx context.Context, selection Selection) (Summary, error) {
+	return t.summarize(ctx, selection, MaxScanned, nil)
+}
+
+// Count describes a whole selection, in constant memory. It calls progress regularly, unless that is nil.
+func (t Triage) Count(ctx context.Context, selection Selection, progress func(Counts)) (Summary, error) {
+	return t.summarize(ctx, selection, math.MaxInt, progress)
+}
+
+func (t Triage) summarize(ctx context.Context, selection Selection, scanLimit int, progress func(Counts)) (Summary, error) {
+	s := newSummarizer(selection)
+	scanned := 0
+	for event, err := range concat(t.newestFirst(ctx, selection, Cursor{}), withoutRepeats(t.pending(ctx, selection))) {
+		if err != nil {
+			return Summary{}, err
+		}
+		if scanned == scanLimit {
+			s.Partial = true
+			break
+		}
+		scanned++
+		if progress != nil && scanned%rowsPerQuery == 0 {
+			progress(s.Counts)
+		}
+		if selection.matchesRest(event) {
+			s.add(event)
+		}
+	}
+	return s.result(), nil
+}
+
+// withoutRepeats omits the pending messages that a worker has moved to a later page. Workers take a source's first
+// messages, so only those are remembered.
+func withoutRepeats(pending events) events {
+	var source string
+	seen := make(map[store.MessageID]bool)
+	return only(pending, func(message Event) bool {
+		if message.Key.Source != source {
+			source = message.Key.Source
+			clear(seen)
+		}
+		isNew := !seen[message.messageID()]
+		if len(seen) < MaxScanned {
+			seen[message.messageID()] = true
+		}
+		return isNew
+	})
+}
+
+// SummaryOf describes events that have been read already. The result confirms nothing.
+func SummaryOf(listed []Event) Summary {
+	s := newSummarizer(Selection{})
+	for _, event := range listed {
+		s.add(event)
+	}
+	s.Confirmed = Selection{}
+	return s.result()
+}
+
+// summarizer builds a Summary.
+type summarizer struct {
+	Summary
+
+	// groups is indexed by the masked reason.
+	groups map[string]*Group
+}
+
+func newSummarizer(selection Selection) *summarizer {
+	selection.Kinds = 0
+	return &summarizer{Summary: Summary{Confirmed: selection}, groups: make(map[string]*Group)}
+}
+
+func (s *summarizer) add(event Event) {
+	s.Counts = s.plus(event.Kind, 1)
+	s.Confirmed = s.Confirmed.extendedTo(event)
+	if event.Expired {
+		s.Expired++
+	}
+	if event.State == Pending && !event.FailedAt.IsZero() {
+		s.Failing++
+	}
+	if event.IsRunning() && len(s.RunningKeys) < maxRunningKeys {
+		s.RunningKeys = append(s.RunningKeys, event.Key)
+	}
+	s.addToGroup(event)
+}
+
+func (s *summarizer) addToGroup(event Event) {
+	masked := event.maskedReason()
+	g := s.groups[masked]
+	switch {
+	case g == nil && len(s.groups) == MaxScanned:
+		return
+	case g == nil:
+		g = &Group{ID: event.Group(), Reason: strings.Clone(event.Reason())}
+		s.groups[masked] = g
+	case g.Reason != event.Reason():
+		g.Reason = masked
+	}
+	g.Count++
+	g.Kinds |= event.Kind
+	g.TextOmitted = g.TextOmitted || event.TextOmitted()
+	g.Newest = later(g.Newest, event.FailedAt)
+	if index, found := slices.BinarySearch(g.Sources, event.Key.Source); !found && len(g.Sources) < store.MaxSources {
+		g.Sources = slices.Insert(g.Sources, index, event.Key.Source)
+	}
+}
+
+func (s *summarizer) result() Summary {
+	for _, group := range s.groups {
+		s.Groups = append(s.Groups, *group)
+	}
+	slices.SortFunc(s.Groups, func(a, b Group) int {
+		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Reason, b.Reason))
+	})
+	return s.Summary
+}
+
+// extendedTo returns a confirmed selection that includes an event.
+func (s Selection) extendedTo(event Event) Selection {
+	s.Kinds |= event.Kind
+	switch event.State {
+	case Failed:
+		s.Counted.Failure = later(s.Counted.Failure, event.FailedAt)
+	case Dead:
+		s.Counted.DeadLetter = later(s.Counted.DeadLetter, event.FailedAt)
+	case Pending:
+		s.Counted.Waiting = later(s.Counted.Waiting, event.FailedAt)
+		s.Counted.Receipt = later(s.Counted.Receipt, event.FirstAt)
+	}
+	if event.Expired {
+		s.Counted.Expiry = later(s.Counted.Expiry, event.SafeUntil)
+	}
+	return s
+}
