@@ -17,7 +17,9 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	dialect.Querier
 
 	guardWriter
-	inboxChecker
+
+	// catalog returns the checks of the failures table and the inbox table.
+	catalog() store.Catalog
 
 	// quoteIdent quotes an identifier.
 	quoteIdent(name string) string
@@ -70,6 +72,9 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// warnings returns the result of [Warnings] for a usable table.
 	warnings(ctx context.Context, db *sql.DB) ([]string, error)
 
+	// inboxPlacementWarning returns a warning if the inbox table and the key table may not commit together, or "".
+	inboxPlacementWarning(ctx context.Context, db *sql.DB) (string, error)
+
 	// buildIndexes creates the indexes that the migrations skip on a large table. It reports whether all indexes exist.
 	buildIndexes(ctx context.Context, db *sql.DB) (complete bool)
 
@@ -86,9 +91,6 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 // guardWriter writes the SQL that checks a schema before a migration. Names are literals and not parameters, because
 // the SQL also goes into exported files.
 type guardWriter interface {
-	// columnsQuery returns a query for the columns of a table, with the result column "name".
-	columnsQuery(table store.Table) string
-
 	// failIf returns statements that fail with the message if the query returns true.
 	failIf(query, message string) string
 
@@ -98,23 +100,10 @@ type guardWriter interface {
 	// existingTablesGuard returns the text that makes the file of [ExportNew] fail, without changing anything, if one of
 	// the tables exists.
 	existingTablesGuard(tables []store.Table) string
-}
 
-// inboxChecker writes the SQL that checks the inbox table of a target.
-type inboxChecker interface {
 	// inboxLocationGuard returns statements that fail if a new inbox table would not be in the schema of the key table,
 	// or "" if it always is.
 	inboxLocationGuard() string
-
-	// inboxProblemsQuery returns a query with a message for each reason that the inbox table cannot be used. The table
-	// exists, and has all columns.
-	inboxProblemsQuery() string
-
-	// inboxWarningsQuery returns a query with a message for each problem that only makes the inbox slow.
-	inboxWarningsQuery() string
-
-	// inboxPlacementWarning returns a warning if the inbox table and the key table may not commit together, or "".
-	inboxPlacementWarning(ctx context.Context, db *sql.DB) (string, error)
 }
 
 // defaultDialect applies without [WithDialect].

@@ -19,7 +19,8 @@ type baseBackend struct {
 	*target
 	commonVersionQueries
 
-	store store.Store
+	store      store.Store
+	keyIndexes []store.Index
 
 	// autoIncrement is the keyword for a column that the database numbers.
 	autoIncrement string
@@ -29,9 +30,6 @@ type baseBackend struct {
 
 	// unixTimestamp is an expression for the column tstamp in seconds since 1970.
 	unixTimestamp string
-
-	// indexedColumnsQuery selects the first column of each index of a table, as the result column "name".
-	indexedColumnsQuery func(store.Table) string
 }
 
 // CreateTable implements dialect.Querier.
@@ -98,54 +96,18 @@ func (b baseBackend) checkSchema(ctx context.Context, db *sql.DB) error {
 }
 
 func (b baseBackend) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
-	var warnings []string
-	for _, column := range []string{"claimed_at", "expires_at"} {
-		indexed, err := b.isIndexed(ctx, db, b.table, column)
-		if err != nil {
-			return nil, err
-		}
-		if !indexed {
-			warnings = append(warnings, indexWarning+b.createIndexSQL(column, b.table, column))
-		}
-	}
-	failuresWarning, err := b.failuresTableWarning(ctx, db)
+	statements, err := store.MissingIndexes(store.ReadCatalog(ctx, db), b.keyIndexes...)
 	if err != nil {
 		return nil, err
 	}
-	if failuresWarning != "" {
-		warnings = append(warnings, failuresWarning)
+	warnings := indexWarnings(statements)
+	_, err = db.ExecContext(ctx, b.selectFailuresSQL(failuresColumns))
+	if b.backend.isPermissionDenied(err) { // MySQL does not reveal whether the table exists.
+		return append(warnings, fmt.Sprintf("table %s is missing, or this role cannot read it: %s, "+
+			"and grant the privileges listed in docs/migrations.md#privileges", b.table.Failures(), store.MigrateHint)), nil
 	}
-	return warnings, nil
-}
-
-// failuresTableWarning returns a warning if the failures table or its index is missing, and "" otherwise.
-func (b baseBackend) failuresTableWarning(ctx context.Context, db *sql.DB) (string, error) {
-	failures := b.table.Failures()
-	_, err := db.ExecContext(ctx, b.selectFailuresSQL(failuresColumns))
-	switch {
-	case b.store.IsMissingObject(err):
-		return fmt.Sprintf("table %s is missing, so failed events are not recorded: %s; "+
-			`if they are already applied, copy its definition from "idempotency migrate sql"`, failures, store.MigrateHint), nil
-	case b.backend.isPermissionDenied(err): // MySQL does not reveal whether the table exists.
-		return fmt.Sprintf("table %s is missing, or this role cannot read it: %s, "+
-			"and grant the privileges listed in docs/migrations.md#privileges", failures, store.MigrateHint), nil
-	case err != nil:
-		return "", fmt.Errorf("check for table %s: %w", failures, err)
-	}
-	indexed, err := b.isIndexed(ctx, db, failures, "last_at")
-	if err != nil || indexed {
-		return "", err
-	}
-	return indexWarning + b.createIndexSQL("failed_at", failures, "last_at, source, event_id"), nil
-}
-
-// isIndexed reports whether an index of a table begins with a column.
-func (b baseBackend) isIndexed(ctx context.Context, db *sql.DB, table store.Table, column string) (indexed bool, err error) {
-	query := "SELECT COUNT(*) > 0 FROM (" + b.indexedColumnsQuery(table) + ") AS existing WHERE name = ?"
-	if err := db.QueryRowContext(ctx, query, column).Scan(&indexed); err != nil {
-		return false, fmt.Errorf("read the indexes of %s: %w", table, err)
-	}
-	return indexed, nil
+	failuresWarnings, err := b.failuresWarnings(ctx, db)
+	return append(warnings, failuresWarnings...), err
 }
 
 // isOptional is true for migration 2, which only creates the failures table.

@@ -63,7 +63,7 @@ func (t *target) identityGuard(id identity) string {
 
 func (t *target) conflictQuery(id identity) string {
 	return fmt.Sprintf("SELECT COUNT(*) > 0 AND COUNT(CASE WHEN name IN ('%s') THEN 1 END) < %d\n  FROM (%s) AS existing",
-		strings.Join(id.columns, "', '"), len(id.columns), t.backend.columnsQuery(id.table))
+		strings.Join(id.columns, "', '"), len(id.columns), t.backend.catalog().ColumnsQuery(id.table))
 }
 
 // withFailuresConflict explains the error of a migration if the application has its own table with the name of the
@@ -85,7 +85,7 @@ func (t *target) withFailuresConflict(ctx context.Context, db *sql.DB, err error
 	return fmt.Errorf("%w: %w", schemaError(message), err)
 }
 
-const failuresColumns = "source, event_id, times, first_at, last_at, reason"
+var failuresColumns = strings.Join(store.FailuresIdentity, ", ")
 
 // selectFailuresSQL returns a query without rows, which fails unless the failures table has the columns.
 func (t *target) selectFailuresSQL(columns string) string {

@@ -9,8 +9,6 @@ import (
 	"slices"
 	"strings"
 
-	"gorm.io/gorm/logger"
-
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -75,7 +73,7 @@ func upInbox(ctx context.Context, db *sql.DB, o options) error {
 	if err != nil {
 		return err
 	}
-	if slices.Contains(problems, inboxMissingProblem) {
+	if slices.Contains(problems, store.InboxMissingProblem) {
 		return schemaError(fmt.Sprintf("the inbox's migration is recorded as applied in %[1]s, but table %[2]s is missing or "+
 			"inaccessible; if it was dropped, drop %[1]s too and rerun the migrations", inbox.versionTable, inbox.name()))
 	}
@@ -131,7 +129,8 @@ func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) (rolledBac
 
 // checkAbsent keeps a rollback that is meant for the inbox from dropping another table instead.
 func (t inboxTarget) checkAbsent(ctx context.Context, db *sql.DB) error {
-	columns, err := t.queryCatalog(ctx, db, t.backend.columnsQuery(t.name()))
+	read := store.ReadCatalog(ctx, db)
+	columns, err := read(t.backend.catalog().ColumnsQuery(t.name()))
 	if err != nil || len(columns) == 0 {
 		return err
 	}
@@ -168,7 +167,7 @@ func (t inboxTarget) conflictGuard() string { return t.identityGuard(t.identity(
 func (t inboxTarget) identity() identity {
 	return identity{
 		table:   t.name(),
-		columns: []string{"event_id", "source", "body_hash", "run_at"},
+		columns: store.InboxIdentity,
 		remedy:  "rename it or give the keys another name with migrations.WithTable (--table) and Config.Table",
 	}
 }
@@ -185,41 +184,11 @@ func (t inboxTarget) validate(ctx context.Context, db *sql.DB) error {
 	return t.problemsError(problems)
 }
 
-// inboxColumns are the columns that the inbox's statements use.
-var inboxColumns = []string{
-	"event_id", "source", "body_hash", "run_at", "running", "attempts", "pauses", "received_at", "safe_until", "failed_at", "last_error",
-	"header", "body",
-}
-
-// The problems that several databases have, or that Up treats specially.
-const (
-	inboxMissingProblem = `it does not exist, or this role cannot access it: run "idempotency migrate up --inbox", ` +
-		`migrations.Up with migrations.WithInbox, or the files of "idempotency migrate export --inbox"`
-	inboxKeyProblem     = "it must have the primary key (event_id, source, body_hash), compared byte for byte, and no other unique index"
-	inboxTriggerProblem = "a BEFORE INSERT trigger can drop or alter a message: use an AFTER trigger or a column default instead"
-)
-
-func isTriggerProblem(problem string) bool { return problem == inboxTriggerProblem }
+func isTriggerProblem(problem string) bool { return problem == store.InboxTriggerProblem }
 
 // problems returns each reason that the inbox table cannot be used.
 func (t inboxTarget) problems(ctx context.Context, db *sql.DB) ([]string, error) {
-	existing, err := t.queryCatalog(ctx, db, t.backend.columnsQuery(t.name()))
-	if err != nil {
-		return nil, err
-	}
-	if len(existing) == 0 {
-		return []string{inboxMissingProblem}, nil
-	}
-	var problems []string
-	for _, column := range inboxColumns {
-		if !slices.Contains(existing, column) {
-			problems = append(problems, "the column "+column+" is missing")
-		}
-	}
-	if len(problems) > 0 {
-		return problems, nil
-	}
-	return t.queryCatalog(ctx, db, t.backend.inboxProblemsQuery())
+	return t.backend.catalog().InboxProblems(store.ReadCatalog(ctx, db))
 }
 
 // problemsError returns an error that lists the problems, or nil if there are none.
@@ -232,28 +201,14 @@ func (t inboxTarget) problemsError(problems []string) error {
 
 // warnings returns the inbox's part of [Warnings], for a usable table.
 func (t inboxTarget) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
-	warnings, err := t.queryCatalog(ctx, db, t.backend.inboxWarningsQuery())
+	statements, err := store.MissingIndexes(store.ReadCatalog(ctx, db), t.backend.catalog().InboxIndexes...)
 	if err != nil {
 		return nil, err
 	}
+	warnings := indexWarnings(statements)
 	placement, err := t.backend.inboxPlacementWarning(ctx, db)
 	if placement != "" {
 		warnings = append(warnings, placement)
 	}
 	return warnings, err
-}
-
-// queryCatalog returns the values of a query about the inbox table, which has one column.
-func (t inboxTarget) queryCatalog(ctx context.Context, db *sql.DB, query string) ([]string, error) {
-	var values []string
-	scan := func(rows *sql.Rows) error {
-		var value string
-		err := rows.Scan(&value)
-		values = append(values, value)
-		return err
-	}
-	if err := (store.Executor{Conn: db, Logger: logger.Discard}).Query(ctx, scan, query); err != nil {
-		return nil, fmt.Errorf("read the definition of %s: %w", t.name(), err)
-	}
-	return values, nil
 }

@@ -21,9 +21,7 @@ func newMySQLBackend(t *target) (backend, error) {
 		autoIncrement: "AUTO_INCREMENT",
 		insertIgnore:  "INSERT IGNORE",
 		unixTimestamp: "UNIX_TIMESTAMP(tstamp)",
-		indexedColumnsQuery: func(table store.Table) string {
-			return "SELECT COLUMN_NAME AS name FROM information_schema.STATISTICS" + mysqlWhereTable(table) + " AND SEQ_IN_INDEX = 1"
-		},
+		keyIndexes:    mysql.KeyIndexes(t.table),
 	}
 	return mysqlBackend{baseBackend: base}, nil
 }
@@ -42,9 +40,7 @@ func (mysqlBackend) dialectGuard() string {
 	return "DO " + wrongDialectLiteral("MySQL") + ";\n"
 }
 
-func (mysqlBackend) columnsQuery(table store.Table) string {
-	return "SELECT COLUMN_NAME AS name FROM information_schema.COLUMNS" + mysqlWhereTable(table)
-}
+func (b mysqlBackend) catalog() store.Catalog { return mysql.Catalog(b.table) }
 
 // failIf needs a message of at most 200 characters, without a comma. MySQL would truncate any other.
 func (mysqlBackend) failIf(query, message string) string {
@@ -52,14 +48,7 @@ func (mysqlBackend) failIf(query, message string) string {
 		"SET SESSION sql_mode = IF((" + query + "),\n  " + quoteLiteral(message) + ",\n  @@SESSION.sql_mode);\n"
 }
 
-// mysqlWhereTable returns the WHERE clause that selects a table's rows in information_schema.
-func mysqlWhereTable(table store.Table) string {
-	schema := "DATABASE()"
-	if table.Schema != "" {
-		schema = quoteLiteral(table.Schema)
-	}
-	return " WHERE TABLE_SCHEMA = " + schema + " AND TABLE_NAME = " + quoteLiteral(table.Name)
-}
-
 // isMySQLConflict reports whether MySQL or MariaDB rolled a transaction back in favour of a concurrent one.
 func isMySQLConflict(err error) bool { return mysql.Dialect{}.IsConflict(err) }
+
+func mysqlWhereTable(table store.Table) string { return mysql.WhereTable(table) }

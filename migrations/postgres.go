@@ -107,9 +107,7 @@ func (*postgresBackend) dialectGuard() string {
 	return "SELECT " + wrongDialectLiteral("PostgreSQL") + "::text;\n"
 }
 
-func (*postgresBackend) columnsQuery(table store.Table) string {
-	return "SELECT attname AS name FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass(" + quoteLiteral(table.Quoted()) + ")"
-}
+func (b *postgresBackend) catalog() store.Catalog { return postgres.Catalog(b.table, b.indexPrefix) }
 
 func (*postgresBackend) failIf(query, message string) string {
 	return "-- +goose StatementBegin\n" +

@@ -28,21 +28,10 @@ func (b *postgresBackend) skipIndexIfDistributed(text string) string {
 	return strings.Replace(text, smallTableCheck, check+smallTableCheck, 1)
 }
 
-// inboxPlacementWarning reports that only one of the two tables is distributed. Citus commits a single shard's writes before
-// the coordinator's, without a two-phase commit.
 func (b *postgresBackend) inboxPlacementWarning(ctx context.Context, db *sql.DB) (string, error) {
-	keysDistributed, err := postgres.IsDistributed(ctx, db, b.table)
-	if err != nil {
+	statement, err := postgres.MissingDistribution(ctx, db, b.table)
+	if err != nil || statement == "" {
 		return "", err
 	}
-	inboxDistributed, err := postgres.IsDistributed(ctx, db, b.table.Inbox())
-	if err != nil || keysDistributed == inboxDistributed {
-		return "", err
-	}
-	local := b.table
-	if keysDistributed {
-		local = b.table.Inbox()
-	}
-	return fmt.Sprintf("only one of %s and its inbox is distributed, so a crash can lose a message: "+
-		"run SELECT create_distributed_table(%s, 'event_id', shard_count => 4)", b.table, quoteLiteral(local.Quoted())), nil
+	return fmt.Sprintf("only one of %s and its inbox is distributed, so a crash can lose a message: run %s", b.table, statement), nil
 }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
@@ -76,37 +75,6 @@ func (b *postgresBackend) warnings(ctx context.Context, db *sql.DB) ([]string, e
 	if err != nil {
 		return nil, err
 	}
-	var warnings []string
-	for _, statement := range statements {
-		warnings = append(warnings, indexWarning+statement)
-	}
-	failuresWarning, err := b.failuresTableWarning(ctx, db)
-	if err != nil {
-		return nil, err
-	}
-	if failuresWarning != "" {
-		warnings = append(warnings, failuresWarning)
-	}
-	return warnings, nil
-}
-
-// failuresTableWarning returns a warning if the failures table or its index is missing, and "" otherwise.
-func (b *postgresBackend) failuresTableWarning(ctx context.Context, db *sql.DB) (string, error) {
-	const query = `SELECT pg_catalog.to_regclass($1::text) IS NOT NULL, EXISTS (
-  SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
-  WHERE indrelid = pg_catalog.to_regclass($1::text) AND attname = 'last_at' AND indisvalid)`
-	failures := b.table.Failures()
-	var exists, indexed bool
-	if err := db.QueryRowContext(ctx, query, failures.Quoted()).Scan(&exists, &indexed); err != nil {
-		return "", fmt.Errorf("check for table %s: %w", failures, err)
-	}
-	switch {
-	case !exists:
-		return fmt.Sprintf("table %s is missing, so failed events are not recorded: %s; "+
-			`if they are already applied, copy its definition from "idempotency migrate sql"`, failures, store.MigrateHint), nil
-	case !indexed:
-		return indexWarning + b.createIndexSQL("failed_at", failures, "last_at"), nil
-	default:
-		return "", nil
-	}
+	failuresWarnings, err := b.failuresWarnings(ctx, db)
+	return append(indexWarnings(statements), failuresWarnings...), err
 }

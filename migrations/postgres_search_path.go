@@ -169,6 +169,16 @@ func (b *postgresBackend) sharedTableWarningSQL() string {
 		b.inLaterSchemaQuery(), quoteLiteral(message))
 }
 
+func (b *postgresBackend) inboxLocationGuard() string {
+	if b.table.Schema != "" {
+		return ""
+	}
+	message := "the inbox must be in the schema of " + b.table.Name + ", which is not the first of the search path: " +
+		"put that schema first, or specify it with migrations.WithTable (--table)"
+	return "-- Fails if the table would not be in the schema of the idempotency keys.\n" +
+		b.failIf("SELECT EXISTS ("+b.inLaterSchemaQuery()+")", message)
+}
+
 // inLaterSchemaQuery returns a query that has a row if the key table is found in a schema other than the current one.
 func (b *postgresBackend) inLaterSchemaQuery() string {
 	return "\n  SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace\n" +

@@ -128,5 +128,3 @@ func (t *target) isConcurrent(version int64) bool {
 }
 
 func stripAnnotations(text string) string { return annotationPattern.ReplaceAllLiteralString(text, "") }
-
-func quoteLiteral(text string) string { return "'" + strings.ReplaceAll(text, "'", "''") + "'" }

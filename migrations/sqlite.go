@@ -21,10 +21,7 @@ func newSQLiteBackend(t *target) (backend, error) {
 		autoIncrement: "AUTOINCREMENT",
 		insertIgnore:  "INSERT OR IGNORE",
 		unixTimestamp: "0 + strftime('%s', tstamp)",
-		indexedColumnsQuery: func(table store.Table) string {
-			return "SELECT i.name FROM pragma_index_list(" + quoteLiteral(table.Name) + ") l, " +
-				"pragma_index_info(l.name) i WHERE i.seqno = 0 AND NOT l.partial"
-		},
+		keyIndexes:    sqlite.KeyIndexes(t.table),
 	}
 	return sqliteBackend{baseBackend: base}, nil
 }
@@ -44,9 +41,7 @@ func (sqliteBackend) dialectGuard() string {
 	return "SELECT " + wrongDialectLiteral("SQLite") + ", sqlite_version();\n"
 }
 
-func (sqliteBackend) columnsQuery(table store.Table) string {
-	return "SELECT name FROM pragma_table_info(" + quoteLiteral(table.Name) + ")"
-}
+func (b sqliteBackend) catalog() store.Catalog { return sqlite.Catalog(b.table) }
 
 // failIf does not use a temporary table: a transaction waits for other writers only if it begins with a write to the
 // main database.

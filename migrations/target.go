@@ -152,3 +152,5 @@ func (t *target) quoteTable(table store.Table) string {
 	}
 	return t.backend.quoteIdent(table.Schema) + "." + t.backend.quoteIdent(table.Name)
 }
+
+func quoteLiteral(text string) string { return store.QuoteLiteral(text) }

@@ -96,10 +96,26 @@ func (t *target) resolveTenant(ctx context.Context, db *sql.DB) error {
 	return t.backend.resolveSchema(ctx, db)
 }
 
-// indexWarning begins a warning that ends with a statement.
-const indexWarning = "an index is missing or invalid: run "
+// failuresWarnings returns a warning if the failures table or its index is missing.
+func (t *target) failuresWarnings(ctx context.Context, db *sql.DB) ([]string, error) {
+	catalog := t.backend.catalog()
+	read := store.ReadCatalog(ctx, db)
+	missing, err := catalog.MissingColumns(read, t.table.Failures(), store.FailuresIdentity)
+	if err != nil {
+		return nil, err
+	}
+	if len(missing) > 0 {
+		return []string{fmt.Sprintf("table %s is missing, so failed events are not recorded: %s; "+
+			`if they are already applied, copy its definition from "idempotency migrate sql"`, t.table.Failures(), store.MigrateHint)}, nil
+	}
+	statements, err := store.MissingIndexes(read, catalog.FailuresIndex)
+	return indexWarnings(statements), err
+}
 
-func (t *target) createIndexSQL(nameSuffix string, table store.Table, column string) string {
-	name := t.backend.quoteIdent(t.indexPrefix + "_" + nameSuffix)
-	return fmt.Sprintf("CREATE INDEX %s ON %s (%s)", name, t.quoteTable(table), column)
+func indexWarnings(statements []string) []string {
+	var warnings []string
+	for _, statement := range statements {
+		warnings = append(warnings, store.IndexProblem+statement)
+	}
+	return warnings
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"time"
 )
 
@@ -99,6 +100,62 @@ func RunHealthChecks(ctx context.Context, checks ...HealthCheck) (*HealthReport,
 		}
 	}
 	return report, nil
+}
+
+// CheckOptionalTables adds the findings about the failures table and the inbox table. Callers run it last and ignore its
+// error: a lock or a deadline must not hide the findings about the keys, and the backlog reports an unreadable table.
+func (c Catalog) CheckOptionalTables(read CatalogReader, report *HealthReport) error {
+	return errors.Join(c.checkFailures(read, report), c.checkInbox(read, report))
+}
+
+func (c Catalog) checkFailures(read CatalogReader, report *HealthReport) error {
+	if !c.IsMonitored(read, c.Keys.Failures(), FailuresIdentity) {
+		return nil
+	}
+	return report.CheckIndexes(read, "failures-index", "Listing and sweeping failed events may read the whole failures table.", c.FailuresIndex)
+}
+
+func (c Catalog) checkInbox(read CatalogReader, report *HealthReport) error {
+	if !c.IsMonitored(read, c.Keys.Inbox(), InboxIdentity) {
+		return nil
+	}
+	problems, err := c.InboxProblems(read)
+	if err != nil {
+		return err
+	}
+	if len(problems) == 0 {
+		return report.CheckIndexes(read, "inbox-index", "Polling or listing messages is slow, or fails.", c.InboxIndexes...)
+	}
+	report.Add(Finding{
+		Check:    "inbox-schema",
+		Severity: Critical,
+		Message:  fmt.Sprintf("The table %s cannot be used: %s", c.Keys.Inbox(), strings.Join(problems, "; ")),
+		Remedy:   `Fix each problem manually. "idempotency migrate sql --inbox" prints the table's definition.`,
+	})
+	return nil
+}
+
+// IsMonitored reports whether the role can read an optional table now, and the table is the library's.
+func (c Catalog) IsMonitored(read CatalogReader, table Table, identity []string) bool {
+	if rows, err := read(c.MonitoredQuery(table)); err != nil || len(rows) == 0 {
+		return false
+	}
+	missing, err := c.MissingColumns(read, table, identity)
+	return err == nil && len(missing) == 0
+}
+
+// CheckIndexes adds one warning if any of the indexes is missing.
+func (r *HealthReport) CheckIndexes(read CatalogReader, check, consequence string, indexes ...Index) error {
+	statements, err := MissingIndexes(read, indexes...)
+	if len(statements) > 0 {
+		r.Add(Finding{
+			Check:    check,
+			Severity: Warning,
+			Message:  "An index is missing or invalid. " + consequence,
+			Remedy:   "Run: " + strings.Join(statements, "; "),
+		})
+	}
+	return err
 }
 
 // Add appends a finding.

@@ -50,13 +50,14 @@ func (e Executor) Result(ctx context.Context, query string, args ...any) (result
 // There is no QueryRow: if preparing fails, GORM's statement cache returns a row whose Scan panics.
 func (e Executor) Query(ctx context.Context, scan func(*sql.Rows) error, query string, args ...any) error {
 	began := time.Now()
-	count, err := e.scanRows(ctx, scan, query, args)
+	count, err := ScanRows(ctx, e.Conn, scan, query, args...)
 	e.Trace(ctx, began, query, count, err)
 	return err
 }
 
-func (e Executor) scanRows(ctx context.Context, scan func(*sql.Rows) error, query string, args []any) (count int64, err error) {
-	rows, err := e.Conn.QueryContext(ctx, query, args...)
+// ScanRows is [Executor.Query] without logging. It returns the number of rows.
+func ScanRows(ctx context.Context, q Querier, scan func(*sql.Rows) error, query string, args ...any) (count int64, err error) {
+	rows, err := q.QueryContext(ctx, query, args...)
 	if err != nil {
 		return 0, err
 	}
@@ -68,6 +69,16 @@ func (e Executor) scanRows(ctx context.Context, scan func(*sql.Rows) error, quer
 		}
 	}
 	return count, rows.Err()
+}
+
+// AppendTo returns a scan function that collects the values of a query with one column.
+func AppendTo(values *[]string) func(*sql.Rows) error {
+	return func(rows *sql.Rows) error {
+		var value string
+		err := rows.Scan(&value)
+		*values = append(*values, value)
+		return err
+	}
 }
 
 // Trace logs a statement.

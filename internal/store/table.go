@@ -64,6 +64,9 @@ func (t Table) IndexPrefix() string { return "idx_" + strings.ReplaceAll(t.Strin
 // QuoteName quotes any identifier as standard SQL does.
 func QuoteName(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
 
+// QuoteLiteral quotes a string as standard SQL does. It is for names and fixed text, never for an event's data.
+func QuoteLiteral(text string) string { return "'" + strings.ReplaceAll(text, "'", "''") + "'" }
+
 // Failures returns the table of failed deliveries, whose name derives from the key table's.
 func (t Table) Failures() Table { return t.withSuffix("_failures") }
 

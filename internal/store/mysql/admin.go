@@ -27,7 +27,7 @@ func (s *Store) Admin(db *gorm.DB) store.Admin {
 	shared := sqlbase.Admin{
 		DB:            db,
 		Store:         s,
-		Syntax:        adminSyntax{table: s.table},
+		Syntax:        adminSyntax{},
 		Clock:         timeAgo,
 		Keys:          s.keys,
 		FailuresTable: sqlbase.QuoteTable(s.table.Failures(), s.QuoteIdent),
@@ -59,7 +59,7 @@ func lockKeysStatement(table string, count int) string {
 }
 
 // adminSyntax implements sqlbase.AdminSyntax.
-type adminSyntax struct{ table store.Table }
+type adminSyntax struct{}
 
 // Bounded sets limits that apply only to the statement. The default wait for a metadata lock is a day or more.
 func (adminSyntax) Bounded(query string) string {
@@ -73,21 +73,6 @@ func (adminSyntax) Bounded(query string) string {
 // SourcesQuery relies on a loose index scan, which skips from one source to the next.
 func (adminSyntax) SourcesQuery(table string) string {
 	return "SELECT source FROM " + table + sqlbase.ForcePrimaryKey + " GROUP BY source ORDER BY source LIMIT ?"
-}
-
-// IndexedColumnsQuery omits invisible and ignored indexes.
-func (s adminSyntax) IndexedColumnsQuery() sqlbase.Query {
-	return sqlbase.Query{
-		Operation: "list the indexes",
-		SQL: `SELECT LOWER(COLUMN_NAME) FROM information_schema.STATISTICS WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?
-  AND SEQ_IN_INDEX = 1 AND COLUMN_NAME IS NOT NULL /*!80000 AND IS_VISIBLE = 'YES'*/ /*M! AND IGNORED = 'NO'*/`,
-		Args: []any{sql.NullString{String: s.table.Schema, Valid: s.table.Schema != ""}, s.table.Name},
-	}
-}
-
-func (s adminSyntax) CreateIndex(column string) string {
-	quote := Dialect{}.QuoteIdent
-	return "CREATE INDEX " + quote(s.table.IndexPrefix()+"_"+column) + " ON " + sqlbase.QuoteTable(s.table, quote) + " (" + column + ")"
 }
 
 func (adminSyntax) Concat(expressions ...string) string {
@@ -207,10 +192,13 @@ func (a admin) readStorage(ctx context.Context, tx gorm.ConnPool) (store.Storage
 // Health implements store.Admin.
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (report *store.HealthReport, err error) {
 	err = store.RunAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
-		checks := append(a.HealthChecks(tx, retention), clusterCheck(tx), membershipCheck(tx), a.serverCheck(tx), a.storageCheck(tx))
+		checks := append(a.HealthChecks(tx, KeyIndexes(a.table), retention), clusterCheck(tx), membershipCheck(tx), a.serverCheck(tx), a.storageCheck(tx))
 		report, err = store.RunHealthChecks(ctx, checks...)
 		return err
 	})
+	if err == nil {
+		a.CheckOptionalTables(ctx, Catalog(a.table), report)
+	}
 	return report, err
 }
 

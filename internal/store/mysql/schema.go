@@ -86,3 +86,72 @@ UNION ALL SELECT 'it must have the primary key (source, event_id) and no other u
   FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
   HAVING COUNT(*) <> 2 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('source', 'event_id') AND SUB_PART IS NULL) <> 2`
 }
+
+// KeyIndexes returns the indexes of a key table.
+func KeyIndexes(keys store.Table) []store.Index {
+	return []store.Index{
+		indexOnColumns(keys, keys.IndexPrefix()+"_claimed_at", "claimed_at"),
+		indexOnColumns(keys, keys.IndexPrefix()+"_expires_at", "expires_at"),
+	}
+}
+
+// Catalog returns the checks of a key table's optional tables.
+func Catalog(keys store.Table) store.Catalog {
+	return store.Catalog{
+		Keys:               keys,
+		ColumnsQuery:       columnsQuery,
+		MonitoredQuery:     monitoredQuery,
+		InboxProblemsQuery: inboxProblemsQuery(keys.Inbox()),
+		FailuresIndex:      indexOnColumns(keys.Failures(), keys.IndexPrefix()+"_failed_at", "last_at", "source", "event_id"),
+		InboxIndexes:       []store.Index{indexOn(keys.Inbox(), "dead", "(run_at, failed_at, source, event_id, body_hash)", "INDEX_NAME = 'dead'")},
+	}
+}
+
+func columnsQuery(table store.Table) string {
+	return "SELECT COLUMN_NAME AS name FROM information_schema.COLUMNS" + WhereTable(table)
+}
+
+// monitoredQuery selects all columns, because information_schema omits those that the role may not use.
+func monitoredQuery(table store.Table) string {
+	return "SELECT COUNT(*) FROM (SELECT * FROM " + sqlbase.QuoteTable(table, Dialect{}.QuoteIdent) + " LIMIT 0) AS probe"
+}
+
+// indexOnColumns accepts any index that begins with the first column.
+func indexOnColumns(table store.Table, name string, columns ...string) store.Index {
+	return indexOn(table, Dialect{}.QuoteIdent(name), "("+strings.Join(columns, ", ")+")", "LOWER(COLUMN_NAME) = '"+columns[0]+"'")
+}
+
+// indexOn accepts any index whose first row in the catalog meets a condition, unless it is invisible or ignored.
+func indexOn(table store.Table, name, definition, condition string) store.Index {
+	return store.Index{
+		ExistsQuery: "SELECT 1 FROM information_schema.STATISTICS" + WhereTable(table) + " AND SEQ_IN_INDEX = 1 AND " + condition +
+			" /*!80000 AND IS_VISIBLE = 'YES'*/ /*M! AND IGNORED = 'NO'*/",
+		Create: "CREATE INDEX " + name + " ON " + sqlbase.QuoteTable(table, Dialect{}.QuoteIdent) + " " + definition,
+	}
+}
+
+// inboxProblemsQuery casts each message to bytes, because the collations of the catalog and the connection may differ.
+func inboxProblemsQuery(inbox store.Table) string {
+	const wantedType = `CASE COLUMN_NAME WHEN 'event_id' THEN 'varbinary(1024)' WHEN 'source' THEN 'varbinary(255)'
+    WHEN 'body_hash' THEN 'binary(32)' WHEN 'run_at' THEN 'datetime(6)' WHEN 'received_at' THEN 'datetime(6)'
+    WHEN 'safe_until' THEN 'datetime(6)' WHEN 'failed_at' THEN 'datetime(6)'
+    WHEN 'last_error' THEN 'blob' WHEN 'header' THEN 'longblob' WHEN 'body' THEN 'longblob' END`
+	whereTable := WhereTable(inbox)
+	due := indexOn(inbox, "due", "(source, run_at, failed_at, event_id, body_hash, received_at)", "INDEX_NAME = 'due'") // The poll names it.
+	return `SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want InnoDB') AS BINARY)
+  FROM information_schema.TABLES` + whereTable + ` AND NOT ENGINE <=> 'InnoDB'
+UNION ALL SELECT CONCAT('the column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLUMN_TYPE, ': want ', ` + wantedType + `)
+  FROM information_schema.COLUMNS` + whereTable + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wantedType + `
+UNION ALL SELECT '` + store.InboxKeyProblem + `' FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
+  HAVING COUNT(*) <> 3 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('event_id', 'source', 'body_hash') AND SUB_PART IS NULL) <> 3
+UNION ALL SELECT ` + store.QuoteLiteral(store.IndexProblem+due.Create) + ` FROM DUAL WHERE NOT EXISTS (` + due.ExistsQuery + `)`
+}
+
+// WhereTable returns the WHERE clause that selects a table's rows in information_schema.
+func WhereTable(table store.Table) string {
+	schema := "DATABASE()"
+	if table.Schema != "" {
+		schema = store.QuoteLiteral(table.Schema)
+	}
+	return " WHERE TABLE_SCHEMA = " + schema + " AND TABLE_NAME = " + store.QuoteLiteral(table.Name)
+}

@@ -27,8 +27,12 @@ func (admin) DetectsEarlyDeletion() bool { return true }
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (*store.HealthReport, error) {
 	return bounded(ctx, a.db, func(q store.Querier) (*store.HealthReport, error) {
 		h := health{q: q, table: a.table, retention: retention}
-		return store.RunHealthChecks(ctx, h.checkSchema, h.checkPrivileges, h.checkKeyAges, h.checkDistribution,
+		report, err := store.RunHealthChecks(ctx, h.checkSchema, h.checkPrivileges, h.checkKeyAges, h.checkDistribution,
 			h.checkLongHolder, h.checkIndexes, h.readActivity)
+		if err == nil {
+			h.checkOptionalTables(ctx, report)
+		}
+		return report, err
 	})
 }
 
@@ -222,4 +226,21 @@ func (h health) readActivity(ctx context.Context, report *store.HealthReport) (e
 	}
 	report.Sessions, err = listSessions(ctx, h.q, h.table)
 	return err
+}
+
+// checkOptionalTables returns no error, for the reason given at store.Catalog.CheckOptionalTables.
+func (h health) checkOptionalTables(ctx context.Context, report *store.HealthReport) {
+	catalog := Catalog(h.table, h.table.IndexPrefix())
+	read := store.ReadCatalog(ctx, h.q)
+	_ = catalog.CheckOptionalTables(read, report)
+
+	statement, _ := MissingDistribution(ctx, h.q, h.table)
+	if statement != "" && catalog.IsMonitored(read, h.table.Inbox(), store.InboxIdentity) {
+		report.Add(store.Finding{
+			Check:    "inbox-distribution",
+			Severity: store.Warning,
+			Message:  "Only one of the keys table and the inbox table is distributed, so a crash can lose a message.",
+			Remedy:   "Run: " + statement,
+		})
+	}
 }

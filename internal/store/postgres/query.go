@@ -50,18 +50,9 @@ func statementError(operation string, err error) error {
 
 // forEachRow calls scan for each row of a query, without logging it. Queries of one row use it too, because GORM's
 // statement cache returns a Row that panics if the statement could not be prepared.
-func forEachRow(ctx context.Context, q store.Querier, scan func(*sql.Rows) error, query string, args ...any) (err error) {
-	rows, err := q.QueryContext(ctx, query, args...)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, rows.Close()) }()
-	for rows.Next() {
-		if err := scan(rows); err != nil {
-			return err
-		}
-	}
-	return rows.Err()
+func forEachRow(ctx context.Context, q store.Querier, scan func(*sql.Rows) error, query string, args ...any) error {
+	_, err := store.ScanRows(ctx, q, scan, query, args...)
+	return err
 }
 
 // scanInto returns a scan function for a query of at most one row.

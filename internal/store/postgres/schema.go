@@ -129,6 +129,15 @@ const requiredColumns = `(VALUES
   ('completed_at', 'timestamp with time zone', false), ('expires_at', 'timestamp with time zone', false)
 ) AS required (name, type, left_null)`
 
+// hidesRows is the condition that row-level security may hide rows of the table t from this role. It needs policyCTE.
+const hidesRows = `pg_catalog.row_security_active(t.oid) AND NOT (SELECT coalesce(bool_or(shows) FILTER (WHERE polpermissive), false)
+      AND coalesce(bool_and(shows) FILTER (WHERE NOT polpermissive), true) FROM policy)`
+
+const policyCTE = `policy AS ( -- The policies that apply to this role's reads.
+  SELECT polpermissive, pg_catalog.pg_get_expr(polqual, polrelid) = 'true' AS shows FROM t JOIN pg_catalog.pg_policy ON polrelid = t.oid
+  WHERE polcmd IN ('r', '*') AND EXISTS (SELECT FROM unnest(polroles) AS role WHERE role = 0 OR pg_catalog.pg_has_role(role, 'USAGE'))
+)`
+
 // problemsQuery returns a row for each problem with the table or its columns. Each entry evaluates to a message, or to
 // NULL if there is no problem; concatenating with NULL yields NULL.
 //
@@ -152,10 +161,7 @@ actual AS (
   FROM t JOIN pg_catalog.pg_attribute a ON a.attrelid = t.oid AND a.attnum > 0 AND NOT a.attisdropped
   LEFT JOIN pg_catalog.pg_collation l ON l.oid = a.attcollation
 ),
-policy AS ( -- The policies that apply to this role's reads.
-  SELECT polpermissive, pg_catalog.pg_get_expr(polqual, polrelid) = 'true' AS shows FROM t JOIN pg_catalog.pg_policy ON polrelid = t.oid
-  WHERE polcmd IN ('r', '*') AND EXISTS (SELECT FROM unnest(polroles) AS role WHERE role = 0 OR pg_catalog.pg_has_role(role, 'USAGE'))
-),
+` + policyCTE + `,
 share AS ( -- A partition with modulus m covers 1/m of all hashes, and each modulus divides the largest.
   SELECT sum(largest / modulus) < max(largest) AS lacks FROM (SELECT modulus, max(modulus) OVER () AS largest FROM (
     SELECT substring(pg_catalog.pg_get_expr(c.relpartbound, c.oid) FROM 'modulus ([0-9]+)')::bigint AS modulus
@@ -175,8 +181,7 @@ SELECT kind, message FROM t, LATERAL (VALUES
   (6, '', 'a crash would empty its unlogged partitions ' || (SELECT string_agg(relname, ', ' ORDER BY relname) FROM leaf WHERE relpersistence = 'u') ||
     ': run ALTER TABLE … SET LOGGED'),
   -- A claim conflicts even with rows that its role cannot see, and would report them as in flight forever.
-  (7, '', CASE WHEN pg_catalog.row_security_active(t.oid) AND NOT (SELECT coalesce(bool_or(shows) FILTER (WHERE polpermissive), false)
-      AND coalesce(bool_and(shows) FILTER (WHERE NOT polpermissive), true) FROM policy)
+  (7, '', CASE WHEN ` + hidesRows + `
     THEN format('row-level security hides keys from the role %1$I, so their events would stay in flight forever: '
       'run CREATE POLICY … TO %1$I USING (true), for that role only', current_user) END),
   (8, '', 'it is partitioned by ' || (SELECT CASE partstrat WHEN 'l' THEN 'list' WHEN 'r' THEN 'range' END FROM pg_catalog.pg_partitioned_table

@@ -36,12 +36,6 @@ type AdminSyntax interface {
 	// maximum number of sources.
 	SourcesQuery(table string) string
 
-	// IndexedColumnsQuery returns the query for the first column of each usable index of the key table.
-	IndexedColumnsQuery() Query
-
-	// CreateIndex returns the statement that creates the key table's index on a column.
-	CreateIndex(column string) string
-
 	// Concat returns an expression that concatenates string expressions.
 	Concat(expressions ...string) string
 
@@ -259,12 +253,13 @@ func claimedBetween(from, to time.Time) Condition {
 const HealthSampleSize = 100_000
 
 // HealthChecks returns the checks of the schema, the indexes and expired keys, which run on conn.
-func (a Admin) HealthChecks(conn gorm.ConnPool, retention store.RetentionPolicy) []store.HealthCheck {
+func (a Admin) HealthChecks(conn gorm.ConnPool, indexes []store.Index, retention store.RetentionPolicy) []store.HealthCheck {
 	checkSchema := func(ctx context.Context, _ *store.HealthReport) error {
 		return a.Store.CheckSchema(ctx, store.Executor{Conn: conn, Logger: logger.Discard})
 	}
 	checkIndexes := func(ctx context.Context, report *store.HealthReport) error {
-		return a.ReaderOn(ctx, conn).checkIndexes(report)
+		const consequence = "Sweeps and event searches may read the whole table."
+		return report.CheckIndexes(a.ReaderOn(ctx, conn).readCatalog, "missing-index", consequence, indexes...)
 	}
 	checkOverdue := func(ctx context.Context, report *store.HealthReport) error {
 		return a.ReaderOn(ctx, conn).checkOverdue(retention, report)
@@ -272,28 +267,13 @@ func (a Admin) HealthChecks(conn gorm.ConnPool, retention store.RetentionPolicy)
 	return []store.HealthCheck{checkSchema, checkIndexes, checkOverdue}
 }
 
-func (r Reader) checkIndexes(report *store.HealthReport) error {
-	indexed, err := collectRows(r, r.Syntax.IndexedColumnsQuery(), scanString)
-	if err != nil {
-		return err
-	}
-	var missing, statements []string
-	for _, column := range []string{"claimed_at", "expires_at"} {
-		if !slices.Contains(indexed, column) {
-			missing = append(missing, column)
-			statements = append(statements, r.Syntax.CreateIndex(column))
-		}
-	}
-	if len(missing) == 0 {
-		return nil
-	}
-	report.Add(store.Finding{
-		Check:    "missing-index",
-		Severity: store.Warning,
-		Message:  "The table has no index on " + strings.Join(missing, " or ") + ". Sweeps and event searches may read the whole table.",
-		Remedy:   "Run: " + strings.Join(statements, "; "),
-	})
-	return nil
+// CheckOptionalTables runs store.Catalog.CheckOptionalTables with time limits.
+func (a Admin) CheckOptionalTables(ctx context.Context, catalog store.Catalog, report *store.HealthReport) {
+	_, _ = ReadBounded(ctx, a, func(r Reader) (any, error) { return nil, catalog.CheckOptionalTables(r.readCatalog, report) })
+}
+
+func (r Reader) readCatalog(query string) ([]string, error) {
+	return collectRows(r, Query{Operation: "read the system catalog", SQL: query}, scanString)
 }
 
 // checkOverdue counts up to HealthSampleSize keys, and as many that expired more than store.OverdueGrace ago.

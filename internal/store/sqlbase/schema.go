@@ -2,7 +2,6 @@ package sqlbase
 
 import (
 	"context"
-	"database/sql"
 	"slices"
 	"time"
 
@@ -21,15 +20,7 @@ func (t Table) FindProblems(ctx context.Context, e store.Executor, query string,
 		return nil, err
 	}
 	var problems []string
-	scan := func(rows *sql.Rows) error {
-		var problem string
-		if err := rows.Scan(&problem); err != nil {
-			return err
-		}
-		problems = append(problems, problem)
-		return nil
-	}
-	if err := e.Query(ctx, scan, query, args...); err != nil {
+	if err := e.Query(ctx, store.AppendTo(&problems), query, args...); err != nil {
 		return nil, t.WrapError("check the schema", err)
 	}
 	return problems, nil

@@ -3,7 +3,6 @@ package sqlite
 import (
 	"cmp"
 	"context"
-	"database/sql"
 	"fmt"
 	"strings"
 
@@ -26,7 +25,7 @@ func (s *Store) Admin(db *gorm.DB) store.Admin {
 	shared := sqlbase.Admin{
 		DB:            db,
 		Store:         s,
-		Syntax:        adminSyntax{table: s.table},
+		Syntax:        adminSyntax{},
 		Clock:         timeAgo,
 		Keys:          s.keys,
 		FailuresTable: sqlbase.QuoteTable(s.table.Failures(), s.QuoteIdent),
@@ -64,7 +63,7 @@ func timeOfMicros(micros string) string {
 }
 
 // adminSyntax implements sqlbase.AdminSyntax.
-type adminSyntax struct{ table store.Table }
+type adminSyntax struct{}
 
 // Bounded changes nothing. The connection's busy_timeout limits lock waits, and the context interrupts a statement.
 func (adminSyntax) Bounded(query string) string { return query }
@@ -77,23 +76,6 @@ func (adminSyntax) SourcesQuery(table string) string {
     FROM "found sources" AS found WHERE found.source IS NOT NULL
 )
 SELECT source FROM "found sources" WHERE source IS NOT NULL LIMIT ?`
-}
-
-// IndexedColumnsQuery omits partial indexes.
-func (s adminSyntax) IndexedColumnsQuery() sqlbase.Query {
-	schema := sql.NullString{String: s.table.Schema, Valid: s.table.Schema != ""}
-	return sqlbase.Query{
-		Operation: "list the indexes",
-		SQL: `SELECT lower(c.name) FROM pragma_index_list(?, ?) AS i, pragma_index_info(i.name, ?) AS c
-WHERE NOT i.partial AND c.seqno = 0 AND c.name IS NOT NULL`,
-		Args: []any{s.table.Name, schema, schema},
-	}
-}
-
-// CreateIndex names the schema before the index, where SQLite expects it.
-func (s adminSyntax) CreateIndex(column string) string {
-	index := store.Table{Schema: s.table.Schema, Name: s.table.IndexPrefix() + "_" + column}
-	return "CREATE INDEX " + index.Quoted() + " ON " + store.QuoteName(s.table.Name) + " (" + column + ")"
 }
 
 func (adminSyntax) Concat(expressions ...string) string { return strings.Join(expressions, " || ") }
@@ -180,8 +162,12 @@ const (
 
 // Health implements store.Admin.
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (*store.HealthReport, error) {
-	checks := append(a.HealthChecks(a.DB.Statement.ConnPool, retention), a.estimateKeys, a.estimateSize)
-	return store.RunHealthChecks(ctx, checks...)
+	checks := append(a.HealthChecks(a.DB.Statement.ConnPool, KeyIndexes(a.table), retention), a.estimateKeys, a.estimateSize)
+	report, err := store.RunHealthChecks(ctx, checks...)
+	if err == nil {
+		a.CheckOptionalTables(ctx, Catalog(a.table), report)
+	}
+	return report, err
 }
 
 // estimateKeys corrects the number of keys if the table may be larger than the sample. SQLite has no estimate of its own.

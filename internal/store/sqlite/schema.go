@@ -3,6 +3,7 @@ package sqlite
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"reflect"
 	"slices"
@@ -95,4 +96,62 @@ func isHarmless(problem string) bool {
 	}
 	_, err := os.Stat(file)
 	return errors.Is(err, os.ErrNotExist)
+}
+
+// KeyIndexes returns the indexes of a key table.
+func KeyIndexes(keys store.Table) []store.Index {
+	return []store.Index{
+		indexOn(keys, keys.IndexPrefix()+"_claimed_at", "(claimed_at)", "claimed_at"),
+		indexOn(keys, keys.IndexPrefix()+"_expires_at", "(expires_at)", "expires_at"),
+	}
+}
+
+// Catalog returns the checks of a key table's optional tables.
+func Catalog(keys store.Table) store.Catalog {
+	return store.Catalog{
+		Keys:               keys,
+		ColumnsQuery:       func(table store.Table) string { return "SELECT name FROM " + tablePragma("table_info", table) },
+		MonitoredQuery:     func(store.Table) string { return "SELECT 1" }, // SQLite has no roles.
+		InboxProblemsQuery: inboxProblemsQuery(keys.Inbox()),
+		FailuresIndex:      indexOn(keys.Failures(), keys.IndexPrefix()+"_failed_at", "(last_at, source, event_id)", "last_at"),
+		InboxIndexes:       store.PartialInboxIndexes(keys.Inbox(), keys.IndexPrefix(), indexOn),
+	}
+}
+
+// indexOn accepts any index that begins with the leading columns, but a partial one only if the definition is partial.
+func indexOn(table store.Table, name, definition string, leading ...string) store.Index {
+	var conditions []string
+	for i, column := range leading {
+		const format = "(SELECT lower(c.name) FROM pragma_index_info(l.name%s) c WHERE c.seqno = %d) = '%s'"
+		conditions = append(conditions, fmt.Sprintf(format, schemaArgument(table), i, column))
+	}
+	if isPartial := strings.Contains(definition, " WHERE "); !isPartial {
+		conditions = append(conditions, "NOT l.partial")
+	}
+	index := store.Table{Schema: table.Schema, Name: name} // SQLite expects the schema before the index, not the table.
+	return store.Index{
+		ExistsQuery: "SELECT 1 FROM " + tablePragma("index_list", table) + " l WHERE " + strings.Join(conditions, " AND "),
+		Create:      "CREATE INDEX " + index.Quoted() + " ON " + store.QuoteName(table.Name) + " " + definition,
+	}
+}
+
+// inboxProblemsQuery requires the type TEXT for the same reason as ProblemsQuery.
+func inboxProblemsQuery(inbox store.Table) string {
+	return `SELECT '` + store.InboxKeyProblem + `' FROM (
+  SELECT group_concat(upper(x.name || ' ' || c.type || ' ' || x.coll)) AS found
+  FROM ` + tablePragma("index_list", inbox) + ` l, pragma_index_xinfo(l.name` + schemaArgument(inbox) + `) x
+  JOIN ` + tablePragma("table_info", inbox) + ` c ON c.name = x.name WHERE l."unique" AND x.key
+) WHERE found IS NOT 'EVENT_ID TEXT BINARY,SOURCE TEXT BINARY,BODY_HASH BLOB BINARY'`
+}
+
+func tablePragma(name string, table store.Table) string {
+	return "pragma_" + name + "(" + store.QuoteLiteral(table.Name) + schemaArgument(table) + ")"
+}
+
+// schemaArgument returns the optional last argument of a pragma function.
+func schemaArgument(table store.Table) string {
+	if table.Schema == "" {
+		return ""
+	}
+	return ", " + store.QuoteLiteral(table.Schema)
 }
