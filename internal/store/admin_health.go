@@ -130,7 +130,7 @@ func (c Catalog) checkInbox(read CatalogReader, report *HealthReport) error {
 		Check:    "inbox-schema",
 		Severity: Critical,
 		Message:  fmt.Sprintf("The table %s cannot be used: %s", c.Keys.Inbox(), strings.Join(problems, "; ")),
-		Remedy:   `Fix each problem manually. "idempotency migrate sql --inbox" prints the table's definition.`,
+		Remedy:   `Correct each problem manually. "idempotency migrate sql --inbox" prints the table's definition.`,
 	})
 	return nil
 }
