@@ -68,8 +68,8 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 	// was never claimed. It does no I/O.
 	DetectsHolders() bool
 
-	// CountByHour counts the keys claimed in each of the last 24 UTC hours, including the current one. It is bounded.
-	// It returns an error that wraps ErrSchema if the table is missing.
+	// CountByHour counts the keys claimed in each of the last 24 UTC hours, including the current one. It is bounded,
+	// by MaxKeysPerHour. It returns an error that wraps ErrSchema if the table is missing.
 	CountByHour(ctx context.Context) (HourlyCounts, error)
 
 	// Stats estimates the contents of the table from a random sample. A database that cannot sample pages counts every
@@ -230,13 +230,17 @@ type Backend struct {
 	TxStart     time.Time
 }
 
+// MaxKeysPerHour is the number of keys at which [Admin.CountByHour] stops counting those of an hour. It is approximate
+// for a table with shards, each of which has a part of the limit.
+const MaxKeysPerHour = 10_000
+
 // HourlyCounts is the result of [Admin.CountByHour].
 type HourlyCounts struct {
 	// Counts has one element for each source and hour that has keys.
 	Counts []SourceHour
 
-	// Exact is false if the counts are estimates.
-	Exact bool
+	// Capped has the hours that reached the limit. Their counts are lower bounds, and may omit sources.
+	Capped []time.Time
 }
 
 // SourceHour is the number of keys that a source claimed in one hour.

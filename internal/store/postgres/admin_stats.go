@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
@@ -178,61 +179,95 @@ func readStorage(ctx context.Context, q store.Querier, table store.Table) (store
 	return s, nil
 }
 
-// maxKeysPerHour is roughly how many keys of each hour are counted. In a busier table, only the first minutes of each
-// hour are counted, and the result is extrapolated.
-const maxKeysPerHour = 20_000
-
-const minutesPerHour = 60
-
 // CountByHour implements store.Admin.
 func (a admin) CountByHour(ctx context.Context) (store.HourlyCounts, error) {
-	return bounded(ctx, a.db, func(q store.Querier) (store.HourlyCounts, error) {
-		minutes, err := a.minutesToCount(ctx, q)
+	counts, err := bounded(ctx, a.db, func(q store.Querier) (store.HourlyCounts, error) {
+		now, err := readClock(ctx, q)
 		if err != nil {
 			return store.HourlyCounts{}, err
 		}
-		counts, err := a.countFirstMinutes(ctx, q, minutes)
+		distributed, err := IsDistributed(ctx, q, a.table)
 		if err != nil {
 			return store.HourlyCounts{}, err
 		}
-		return store.HourlyCounts{Counts: counts, Exact: minutes == minutesPerHour}, nil
+		if distributed {
+			return a.countShardsByHour(ctx, q, now)
+		}
+		var encoded []byte
+		if err := forEachRow(ctx, q, scanInto(&encoded), hourlyQuery(a.table.Quoted(), now, store.MaxKeysPerHour)); err != nil {
+			return store.HourlyCounts{}, err
+		}
+		var groups []hourlyGroup
+		err = json.Unmarshal(encoded, &groups)
+		return sumHourlyGroups(groups), err
 	})
+	return counts, statementError("count the keys of each hour", err)
 }
 
-// minutesToCount returns how many minutes of each hour can be counted, based on the rate of the last minute.
-func (a admin) minutesToCount(ctx context.Context, q store.Querier) (int64, error) {
-	query := `SELECT count(*) FROM ` + a.table.Quoted() + ` WHERE claimed_at > now() - interval '1 minute'`
-	var keysPerMinute int64
-	if err := forEachRow(ctx, q, scanInto(&keysPerMinute), query); err != nil {
-		return 0, statementError("count the keys of the last minute", err)
+// countShardsByHour counts on each shard. To apply one limit, Citus would send that many rows from every shard to the
+// coordinator.
+func (a admin) countShardsByHour(ctx context.Context, q store.Querier, now time.Time) (store.HourlyCounts, error) {
+	// The lock timeout applies only on the coordinator, so a locked table must be detected there.
+	if _, err := q.ExecContext(ctx, "SELECT 1 FROM "+a.table.Quoted()+" WHERE false"); err != nil {
+		return store.HourlyCounts{}, err
 	}
-	minutes := maxKeysPerHour / max(keysPerMinute, 1)
-	return min(max(minutes, 1), minutesPerHour), nil
-}
-
-// countFirstMinutes counts the keys in the first minutes of each hour, and extrapolates to the whole hour. Each hour
-// has its own subquery, because Citus does not support a lateral join with a series.
-func (a admin) countFirstMinutes(ctx context.Context, q store.Querier, minutes int64) ([]store.SourceHour, error) {
-	now, err := readClock(ctx, q)
+	shards, err := queryShards[store.Storage](ctx, q, a.table, shardStorageQuery)
 	if err != nil {
-		return nil, err
+		return store.HourlyCounts{}, err
 	}
+	groups, err := queryShards[[]hourlyGroup](ctx, q, a.table, hourlyQuery("%1$s", now, limitPerShard(shards)))
+	return sumHourlyGroups(slices.Concat(groups...)), err
+}
+
+// limitPerShard returns the largest shard's share of store.MaxKeysPerHour, doubled because an hour's keys are not
+// spread evenly.
+func limitPerShard(shards []store.Storage) int64 {
+	var largest, total int64
+	for _, shard := range shards {
+		largest = max(largest, shard.Pages)
+		total += shard.Pages
+	}
+	if total == 0 {
+		return store.MaxKeysPerHour
+	}
+	return min(2*store.MaxKeysPerHour*largest/total, store.MaxKeysPerHour)
+}
+
+// hourlyQuery counts up to limit keys of each hour, and returns a JSON array of hourlyGroup. It does not sort the keys,
+// which with a BRIN index would read all of them.
+func hourlyQuery(relation string, now time.Time, limit int64) string {
+	const format = `SELECT %[1]s AS source, %[2]d AS hour, count(*) AS keys, sum(count(*)) OVER () = %[3]d AS capped
+FROM (SELECT source FROM %[4]s WHERE claimed_at >= '%[5]s' AND claimed_at < '%[6]s' LIMIT %[3]d) AS k GROUP BY k.source`
 	hours := make([]string, 24)
 	for i := range hours {
 		start := now.Truncate(time.Hour).Add(time.Duration(i-23) * time.Hour)
-		end := start.Add(time.Duration(minutes) * time.Minute)
-		hours[i] = fmt.Sprintf(`SELECT source, %d::bigint AS hour, count(*) AS keys FROM %s WHERE claimed_at >= '%s' AND claimed_at < '%s' GROUP BY source`,
-			start.Unix(), a.table.Quoted(), timeText(start, farPast), timeText(end, farFuture))
+		end := start.Add(time.Hour)
+		hours[i] = fmt.Sprintf(format, encodedText("source"), start.Unix(), limit, relation, timeText(start, farPast), timeText(end, farFuture))
 	}
-	query := `SELECT ` + encodedText("source") + `, hour, keys FROM (` + unionAll(hours) + `) AS counted`
-	scan := func(rows *sql.Rows) (store.SourceHour, error) {
-		var source base64Bytes
-		var hour, keys int64
-		if err := rows.Scan(&source, &hour, &keys); err != nil {
-			return store.SourceHour{}, err
+	return `SELECT coalesce(json_agg(counted), '[]')::text FROM (` + unionAll(hours) + `) AS counted`
+}
+
+// hourlyGroup is the number of keys of one source and hour, in a table or a shard.
+type hourlyGroup struct {
+	Source []byte `json:"source"`
+	Hour   int64  `json:"hour"`
+	Keys   int64  `json:"keys"`
+	Capped bool   `json:"capped"`
+}
+
+func sumHourlyGroups(groups []hourlyGroup) store.HourlyCounts {
+	var result store.HourlyCounts
+	sums := make(map[store.SourceHour]int64)
+	for _, group := range groups {
+		hour := time.Unix(group.Hour, 0).UTC()
+		sums[store.SourceHour{Source: string(group.Source), Hour: hour}] += group.Keys
+		if group.Capped && !slices.ContainsFunc(result.Capped, hour.Equal) {
+			result.Capped = append(result.Capped, hour)
 		}
-		return store.SourceHour{Source: string(source), Hour: time.Unix(hour, 0).UTC(), Keys: keys * minutesPerHour / minutes}, nil
 	}
-	counts, err := collectRows(ctx, q, scan, query)
-	return counts, statementError("count the keys of each hour", err)
+	for count, keys := range sums {
+		count.Keys = keys
+		result.Counts = append(result.Counts, count)
+	}
+	return result
 }

@@ -3,6 +3,7 @@ package storetest
 import (
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -53,7 +54,7 @@ func testCountByHour(f *fixture) {
 
 	got, err := f.admin().CountByHour(f.ctx)
 	f.noError("CountByHour", err)
-	wantEqual(f, "Exact for a small table", got.Exact, true)
+	wantEqual(f, "capped hours of a small table", len(got.Capped), 0)
 	wantEqual(f, "number of counts", len(got.Counts), 3)
 	for _, want := range []store.SourceHour{
 		{Source: "a", Hour: recent.claimedAt.Truncate(time.Hour), Keys: 2},
@@ -68,8 +69,47 @@ func testCountByHour(f *fixture) {
 		}
 	}
 
+	f.checkBurstsAreCounted()
+
 	_, err = f.missingTableAdmin().CountByHour(f.ctx)
 	f.wantError("CountByHour without a table", err, store.ErrSchema)
+}
+
+// insertBurst commits thousands of keys that were claimed at the same time.
+func (f *fixture) insertBurst(source string, thousands int, claimedAt time.Time) {
+	f.Helper()
+	for batch := range thousands {
+		var args []any
+		for i := range 1000 {
+			args = append(args, source, strconv.Itoa(1000*batch+i), []byte("digest"), f.timeValue(claimedAt))
+		}
+		const insert = "INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at) VALUES (?, ?, ?, ?)"
+		f.exec(f.pool, insert+strings.Repeat(", (?, ?, ?, ?)", 999), args...)
+	}
+}
+
+// checkBurstsAreCounted checks that a burst is counted wherever it is in its hour, and does not affect other hours.
+func (f *fixture) checkBurstsAreCounted() {
+	now := time.Now().UTC().Truncate(time.Second)
+	busyHour := now.Truncate(time.Hour).Add(-5 * time.Hour)
+	f.insertBurst("backfill", 25, busyHour.Add(time.Minute))
+	f.insertBurst("on the hour", 1, busyHour.Add(time.Hour))
+	f.insertBurst("half past", 2, busyHour.Add(90*time.Minute))
+	f.insertBurst("now", 1, now)
+
+	got, err := f.admin().CountByHour(f.ctx)
+	f.noError("CountByHour", err)
+	keys := make(map[string]int64)
+	for _, count := range got.Counts {
+		keys[count.Source] = count.Keys
+	}
+	wantEqual(f, "keys on the hour", keys["on the hour"], 1000)
+	wantEqual(f, "keys at half past", keys["half past"], 2000)
+	wantEqual(f, "keys of the last minute", keys["now"], 1000)
+	wantSlice(f, "Capped", got.Capped, []time.Time{busyHour})
+	if counted := keys["backfill"]; counted < store.MaxKeysPerHour || counted >= 25_000 {
+		f.Errorf("got %d keys in the busy hour, want at least %d, but not all", counted, store.MaxKeysPerHour)
+	}
 }
 
 func testStats(f *fixture) {

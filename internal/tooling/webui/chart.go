@@ -34,10 +34,9 @@ type chart struct {
 	Hours  []chartHour
 	Legend []legendEntry
 
-	// Keys is the total, and PeakKeys the count of the busiest hour. They are estimates unless Exact is set.
+	// Keys is the total, and PeakKeys the count of the busiest hour.
 	Keys     int64
 	PeakKeys int64
-	Exact    bool
 
 	// IsLowerBound is set if any hour's count is.
 	IsLowerBound bool
@@ -91,8 +90,11 @@ func newChart(hourly store.HourlyCounts, now time.Time) *chart {
 		stack[colors[count.Source]] += count.Keys
 		stacks[count.Hour] = stack
 	}
-	c := &chart{Legend: newLegend(sources), Exact: hourly.Exact}
-	c.draw(stacks, now)
+	c := &chart{Legend: newLegend(sources)}
+	c.draw(stacks, hourly.Capped, now)
+	for i := range c.Legend {
+		c.Legend[i].IsLowerBound = c.IsLowerBound // The uncounted keys may belong to any source.
+	}
 	return c
 }
 
@@ -106,9 +108,9 @@ type hourlySeries struct {
 // invisible on the scale of the keys.
 func newFailureChart(series []hourlySeries, now time.Time) *chart {
 	colors := map[*view]int{deadView: deadColor, failuresView: failureColor}
-	c := &chart{Exact: true}
+	c := &chart{}
 	stacks := make(map[time.Time]keysByColor)
-	var cappedHours []int
+	var cappedHours []time.Time
 	for _, s := range series {
 		listed := newFilter(s.view, store.Key{})
 		listed.Since = firstHour(now)
@@ -121,23 +123,20 @@ func newFailureChart(series []hourlySeries, now time.Time) *chart {
 			entry.Keys += count
 			if s.view == deadView && count >= triage.MaxPerHour {
 				entry.IsLowerBound = true
-				cappedHours = append(cappedHours, i)
+				cappedHours = append(cappedHours, hour)
 			}
 		}
 		if entry.Keys > 0 {
 			c.Legend = append(c.Legend, entry)
 		}
 	}
-	c.draw(stacks, now)
-	for _, i := range cappedHours {
-		c.Hours[i].IsLowerBound = true
-		c.IsLowerBound = true
-	}
+	c.draw(stacks, cappedHours, now)
 	return c
 }
 
 // draw sets the totals, and adds the bars of each hour.
-func (c *chart) draw(stacks map[time.Time]keysByColor, now time.Time) {
+func (c *chart) draw(stacks map[time.Time]keysByColor, cappedHours []time.Time, now time.Time) {
+	c.IsLowerBound = len(cappedHours) > 0
 	c.Width = chartWidth
 	c.Height = chartHeight
 	totals := make(map[time.Time]int64)
@@ -151,17 +150,10 @@ func (c *chart) draw(stacks map[time.Time]keysByColor, now time.Time) {
 	for i := range 24 {
 		hour := firstHour(now).Add(time.Duration(i) * time.Hour)
 		x := i * hourWidth
-		c.Hours = append(c.Hours, chartHour{X: x, At: hour, HasLabel: hour.Hour()%6 == 0, Keys: totals[hour]})
+		isCapped := slices.ContainsFunc(cappedHours, hour.Equal)
+		c.Hours = append(c.Hours, chartHour{X: x, At: hour, HasLabel: hour.Hour()%6 == 0, Keys: totals[hour], IsLowerBound: isCapped})
 		c.addBars(x, stacks[hour])
 	}
-}
-
-// About returns the prefix that marks a count as an estimate, or "" if the counts are exact.
-func (c *chart) About() string {
-	if c.Exact {
-		return ""
-	}
-	return "about "
 }
 
 // rankSources returns the total and the color of each source, largest first.

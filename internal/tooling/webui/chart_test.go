@@ -2,6 +2,7 @@ package webui
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
@@ -25,6 +26,25 @@ func TestChartMergesSmallSources(t *testing.T) {
 		}
 		if got := c.Legend[otherColor]; got != want {
 			t.Errorf("%d sources: got last legend entry %+v, want %+v", sources, got, want)
+		}
+	}
+}
+
+func TestChartMarksOnlyCappedHours(t *testing.T) {
+	t.Parallel()
+	busy := time.Date(2026, time.January, 2, 3, 0, 0, 0, time.UTC)
+	quiet := busy.Add(time.Hour)
+	hourly := store.HourlyCounts{
+		Counts: []store.SourceHour{{Source: "a", Hour: busy, Keys: 10_000}, {Source: "b", Hour: quiet, Keys: 7}},
+		Capped: []time.Time{busy},
+	}
+	var html strings.Builder
+	if err := pageTemplate.ExecuteTemplate(&html, "charts", &page{Chart: newChart(hourly, quiet)}); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []string{"03:00 UTC: at least 10,000 events", "04:00 UTC: 7 events", "10,007+ events in", "peak 10,000+/hour", ">7+<"} {
+		if !strings.Contains(html.String(), want) {
+			t.Errorf("want %q in\n%s", want, &html)
 		}
 	}
 }

@@ -117,7 +117,7 @@ func TestAdminOnLargeTable(t *testing.T) {
 		f.checkSearchStopsAndContinues()
 		f.checkOldKeysAreFound()
 		f.checkWorkIsBounded(hour)
-		f.checkBusyHourIsEstimated(hour)
+		f.checkBusyHourIsCapped(hour)
 		f.checkStats(hour)
 		f.checkRetentionBatchIsLimited()
 	})
@@ -269,14 +269,12 @@ func (f adminFixture) wantIndexedPlans(what string, run func(store.Admin) error)
 	}
 }
 
-func (f adminFixture) checkBusyHourIsEstimated(hour time.Time) {
+func (f adminFixture) checkBusyHourIsCapped(hour time.Time) {
 	got, err := f.admin.CountByHour(f.Context())
 	f.noError(err)
-	if got.Exact || len(got.Counts) != 1 || !got.Counts[0].Hour.Equal(hour) {
-		f.Fatalf("got %+v, want an estimate for %v", got, hour)
-	}
-	if keys := got.Counts[0].Keys; keys < busyKeys*9/10 || keys > busyKeys*11/10 {
-		f.Errorf("got %d keys in the busy hour, want about %d", keys, busyKeys)
+	want := []store.SourceHour{{Source: "busy", Hour: hour, Keys: store.MaxKeysPerHour}}
+	if !slices.Equal(got.Counts, want) || !slices.Equal(got.Capped, []time.Time{hour}) {
+		f.Errorf("got %+v, want %+v as a lower bound", got, want)
 	}
 }
 
