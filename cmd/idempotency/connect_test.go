@@ -44,6 +44,17 @@ func TestBadDSN(t *testing.T) {
 	}
 }
 
+func TestBadTLSSettingIsNotReportedAsAMalformedDSN(t *testing.T) {
+	t.Parallel()
+	server := "postgres://someone:secret@" + closedAddress(t) + "/shop?"
+	for settings, want := range map[string]string{
+		"sslmode=required":                           "invalid sslmode",
+		"sslmode=verify-full&sslrootcert=secret.pem": "cannot read the file of sslrootcert",
+	} {
+		runLookups(t, server+settings, []lookupCase{{args: words("stats"), status: 1, want: []string{want}, unwanted: words("secret percent MySQL")}})
+	}
+}
+
 func TestConnectionErrorStartsWithTheCause(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)

@@ -15,8 +15,9 @@ import (
 // ConnectTimeout is the connection timeout for a DSN that does not specify one.
 const ConnectTimeout = 5 * time.Second
 
-// errMalformed omits the cause. If a password is not properly escaped, the parser's message can contain part of it.
-var errMalformed = errors.New("invalid PostgreSQL DSN: expected postgres://user:password@host:5432/database with special " +
+// ErrMalformed means that a DSN is not in one of PostgreSQL's formats. It omits the cause: if a password is not properly
+// escaped, the parser's message can contain part of it.
+var ErrMalformed = errors.New("invalid PostgreSQL DSN: expected postgres://user:password@host:5432/database with special " +
 	"characters percent-encoded, or host=... user=... password=... dbname=... with single quotes around values that have spaces")
 
 var (
@@ -93,8 +94,11 @@ func Parse(text string) (*pgx.ConnConfig, error) {
 	}
 	text = escapeCredentials(strings.TrimSpace(text))
 	config, err := pgx.ParseConfig(text)
-	if err != nil || isMisparsed(text, config) || isForeignFormat(config) {
-		return nil, errMalformed
+	if err != nil {
+		return nil, explainParseError(text, err)
+	}
+	if isMisparsed(text, config) || isForeignFormat(config) {
+		return nil, ErrMalformed
 	}
 	if config.ConnectTimeout == 0 {
 		config.ConnectTimeout = ConnectTimeout

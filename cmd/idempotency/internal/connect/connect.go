@@ -72,9 +72,12 @@ func GooseDialect() string {
 
 func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {
 	config, err := dsn.Parse(text)
-	if err != nil { // PostgreSQL is the default, so the DSN may be meant for another database.
+	if errors.Is(err, dsn.ErrMalformed) { // PostgreSQL is the default, so the DSN may be meant for another database.
 		return nil, nil, fmt.Errorf("%w. For MySQL, use mysql://user:password@host:3306/database or "+
 			"user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH", err)
+	}
+	if err != nil {
+		return nil, nil, err
 	}
 	if config.RuntimeParams["application_name"] == "" {
 		config.RuntimeParams["application_name"] = "idempotency" // This appears in pg_stat_activity.
