@@ -214,8 +214,10 @@ func wrapError(operation string, err error) error {
 	switch {
 	case err == nil:
 		return nil
+	case hasNumber(err, erNoSuchTable):
+		return store.MissingTableError(operation, err)
 	case isMissingObject(err):
-		return sqlbase.MissingObjectError(operation, err)
+		return store.OutdatedSchemaError(operation, err)
 	case isReadOnly(err):
 		return sqlbase.ReadOnlyError(operation, err)
 	}

@@ -201,6 +201,8 @@ func (Dialect) IsTableInaccessible(err error) bool {
 	return false
 }
 
+func isUndefinedTable(err error) bool { return SQLState(err) == "42P01" }
+
 // isSchemaMismatch reports whether one of the library's statements failed because the table is missing, or differs from
 // the one that the migrations create.
 func isSchemaMismatch(err error) bool {

@@ -42,8 +42,10 @@ func statementError(operation string, err error) error {
 			"(RESET ROLE), or grant that role SELECT and UPDATE on the idempotency keys table", operation, err)
 	case operation == opStoreResponse && (Dialect{}).IsTxAborted(err):
 		return fmt.Errorf("idempotency: %s: %w: %w", operation, store.ErrIgnoredFailure, err)
+	case isUndefinedTable(err):
+		return store.MissingTableError(operation, err)
 	case isSchemaMismatch(err):
-		return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, operation, err, store.MigrateHint)
+		return store.OutdatedSchemaError(operation, err)
 	}
 	return fmt.Errorf("idempotency: %s: %w", operation, err)
 }

@@ -7,11 +7,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// MissingObjectError returns the error of an operation that found the table or a column missing.
-func MissingObjectError(operation string, cause error) error {
-	return fmt.Errorf("%w: %s: %w; %s", store.ErrSchema, operation, cause, store.MigrateHint)
-}
-
 // ReadOnlyError returns the error of an operation that a read-only database rejected.
 func ReadOnlyError(operation string, cause error) error {
 	return fmt.Errorf("idempotency: %s: %w; the database is read-only, so connect to a writable primary", operation, cause)

@@ -87,8 +87,10 @@ func wrapError(operation string, err error) error {
 			"keep transactions short, raise busy_timeout, and add _txlock=immediate to the DSN", operation, err)
 	case hasCode(err, codeReadOnly):
 		return sqlbase.ReadOnlyError(operation, err)
+	case containsText(err, "no such table"):
+		return store.MissingTableError(operation, err)
 	case isMissingObject(err):
-		return sqlbase.MissingObjectError(operation, err)
+		return store.OutdatedSchemaError(operation, err)
 	}
 	return fmt.Errorf("idempotency: %s: %w", operation, err)
 }
