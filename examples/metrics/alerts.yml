@@ -1,21 +1,21 @@
 # Alert rules for the gauges of idempotencyotel.ObserveTable, and for the textfile recipe in docs/operations.md.
 #
-# "without (instance)" makes one alert of the processes that observe the same database. If you observe several databases,
-# distinguish them with a label.
+# "without (instance, pod)" makes one alert of the processes that observe the same database. If you observe several
+# databases, distinguish them with a label.
 groups:
   - name: idempotency-events
     rules:
       - alert: IdempotencyDeadLetters
-        expr: max without (instance) (idempotency_dead_letters) > 0
+        expr: max without (instance, pod) (idempotency_dead_letters) > 0
         labels:
           severity: warning
         annotations:
           summary: 'Dead letters of source {{ $labels.source }}: {{ $value | printf "%.0f" }}'
           description: These events were accepted, and will not be processed until you retry them. Run "idempotency list --dead".
-          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#the-provider-has-given-up
+          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#dead-letters
 
       - alert: IdempotencyInboxStalled
-        expr: max without (instance) (idempotency_inbox_lag_seconds) > 5 * 60
+        expr: max without (instance, pod) (idempotency_inbox_lag_seconds) > 5 * 60
         for: 5m
         labels:
           severity: warning
@@ -27,18 +27,18 @@ groups:
       # By default, a message is retried for two and a half days before it becomes a dead letter. A dead letter that you
       # retry keeps its age, so "for" gives the workers time to process it.
       - alert: IdempotencyMessageKeepsFailing
-        expr: max without (instance) (idempotency_oldest_pending_seconds > 60 * 60 and idempotency_retrying_messages > 0)
+        expr: max without (instance, pod) (idempotency_oldest_pending_seconds > 60 * 60 and idempotency_retrying_messages > 0)
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: 'Messages of source {{ $labels.source }} are failing, and the oldest has been pending for {{ $value | humanizeDuration }}'
           description: The inbox is still retrying. Run "idempotency list --pending" to see the errors.
-          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#the-provider-has-given-up
+          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#a-service-was-down
 
       # The hour allows for the provider's own retries. Lower it for a provider that never retries.
       - alert: IdempotencyUnresolvedFailures
-        expr: max without (instance) (idempotency_oldest_failure_seconds) > 60 * 60
+        expr: max without (instance, pod) (idempotency_oldest_failure_seconds) > 60 * 60
         labels:
           severity: warning
         annotations:
@@ -52,7 +52,7 @@ groups:
     rules:
       - alert: IdempotencyCritical
         expr: >-
-          max without (instance) (
+          max without (instance, pod) (
             idempotency_findings{check=~"schema|privileges|deleted-early|outside-group"}
             or idempotency_finding{severity="critical"}
           ) > 0
@@ -65,7 +65,7 @@ groups:
 
       - alert: IdempotencyWarning
         expr: >-
-          max without (instance) (
+          max without (instance, pod) (
             idempotency_findings{check!~"schema|privileges|deleted-early|outside-group|dead-letters|stalled-inbox"}
             or idempotency_finding{severity="warning", check!~"dead-letters|stalled-inbox"}
           ) > 0
@@ -91,7 +91,7 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#missing-metrics
 
       - alert: IdempotencyInboxUnreadable
-        expr: max without (instance) (idempotency_inbox_readable) == 0
+        expr: max without (instance, pod) (idempotency_inbox_readable) == 0
         for: 15m
         labels:
           severity: warning
@@ -101,7 +101,7 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#inbox-table
 
       - alert: IdempotencyFailuresUnreadable
-        expr: max without (instance) (idempotency_failures_readable) == 0
+        expr: max without (instance, pod) (idempotency_failures_readable) == 0
         for: 15m
         labels:
           severity: warning
@@ -112,7 +112,7 @@ groups:
 
       # Only for the recipe: node_exporter keeps serving a file that is no longer updated.
       - alert: IdempotencyDoctorStopped
-        expr: time() - max without (instance) (node_textfile_mtime_seconds{file=~".*keys.prom"}) > 15 * 60
+        expr: time() - max without (instance, pod) (node_textfile_mtime_seconds{file=~".*keys.prom"}) > 15 * 60
         labels:
           severity: warning
         annotations:

@@ -268,15 +268,15 @@ func wantAlerts(t *testing.T, origin, metrics string, want ...alert) {
 
 var exposedSample = regexp.MustCompile(`(?m)^(\w+)(?:\{(.*)\})? (\S+)$`)
 
-// evaluate has promtool run alerts.yml and then the queries, as if metrics had been scraped from two processes every
-// minute.
+// evaluate has promtool run alerts.yml and then the queries, as if metrics had been scraped from two Kubernetes pods
+// every minute.
 func evaluate(t *testing.T, origin, metrics string, queries ...query) {
 	t.Helper()
 	var series []map[string]string
 	for _, match := range exposedSample.FindAllStringSubmatch(metrics, -1) {
 		for _, instance := range []string{"a", "b"} {
 			series = append(series, map[string]string{
-				"series": fmt.Sprintf("%s{instance=%q,%s}", match[1], instance, match[2]),
+				"series": fmt.Sprintf("%s{instance=%q,pod=%q,%s}", match[1], instance, instance, match[2]),
 				"values": strings.Repeat(match[3]+" ", int(evaluationTime.Minutes())+1),
 			})
 		}
