@@ -27,13 +27,21 @@ import (
 const serveHelp = `Serve a web UI for looking up events, and for recovering those that have failed.
 Press Ctrl-C to stop it.
 
-The UI is read-only unless you pass --allow-actions, and hides the payloads of
-inbox messages unless you pass --show-payloads. Their errors may quote a
-payload, so they need that flag too if the UI listens beyond loopback.
+The UI is read-only unless you pass --allow-actions, which allows retrying,
+cancelling and discarding. It hides the payloads of inbox messages unless you
+pass --show-payloads. Their errors may quote a payload, so they need that flag
+too if the UI listens beyond loopback.
 
 The UI has no authentication: anyone who can reach its address can use it. By
 default it listens on a free port of 127.0.0.1. To share it with a team, mount a
-handler of package tickets in your application's admin area.`
+handler of package tickets in your application's admin area.
+
+` + proxyAdvice
+
+// proxyAdvice requires HTTPS because, without it, an action is accepted only if its Origin header matches Host.
+const proxyAdvice = `A reverse proxy must authenticate users, and set the Host header to the address
+that serve listens on (nginx: proxy_set_header Host 127.0.0.1). Actions then
+work only if the proxy serves HTTPS.`
 
 // serveCommand is the state of the serve command.
 type serveCommand struct {
@@ -65,7 +73,7 @@ func newServe() *cobra.Command {
 	s.addRetentionAndSourceFlags(command)
 	flags := command.Flags()
 	flags.StringVar(&s.listen, "listen", "127.0.0.1:0", "`ADDRESS`, or port of 127.0.0.1, to listen on")
-	flags.BoolVar(&s.allowActions, "allow-actions", false, "allow retrying and discarding events")
+	flags.BoolVar(&s.allowActions, "allow-actions", false, "allow retrying, cancelling and discarding events")
 	flags.BoolVar(&s.showPayloads, "show-payloads", false, "show the payloads of inbox messages")
 	return command
 }
@@ -118,7 +126,7 @@ func (s *serveCommand) exposureWarning(address net.Addr) string {
 		abilities = "read event IDs, stored responses and payloads"
 	}
 	if s.allowActions {
-		abilities += ", and retry or discard events"
+		abilities += ", and retry, cancel or discard events"
 	}
 	return fmt.Sprintf("warning: the web UI listens beyond the loopback interface, and has no authentication. "+
 		"Anyone who can reach %s can %s.", address, abilities)
@@ -188,7 +196,9 @@ func checkHost(listen string, next http.Handler) http.Handler {
 		}
 		allowed := net.ParseIP(host) != nil || strings.EqualFold(host, "localhost") || strings.EqualFold(host, listenHost)
 		if !allowed {
-			http.Error(w, "Unexpected host name. Use the URL that idempotency serve printed.", http.StatusMisdirectedRequest)
+			const message = "Unexpected host name. Use the URL that idempotency serve printed.\n\n" + proxyAdvice +
+				"\n\nAlternatively, mount a handler of package tickets in your application."
+			http.Error(w, message, http.StatusMisdirectedRequest)
 			return
 		}
 		next.ServeHTTP(w, r)

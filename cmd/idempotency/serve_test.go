@@ -99,6 +99,25 @@ func TestServe(t *testing.T) {
 	})
 }
 
+func TestServeExplainsHowToUseAProxy(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		server := startServe(t, "--dsn", testdb.Of(t).DSN(t))
+		defer server.stop()
+		_, rejection := server.search(t, "shop.example")
+		for _, text := range []string{rejection, newServe().Long} {
+			for _, want := range []string{"proxy_set_header Host 127.0.0.1", "HTTPS", "package tickets"} {
+				if !strings.Contains(text, want) {
+					t.Errorf("want %q in\n%s", want, text)
+				}
+			}
+		}
+		if status, _ := server.search(t, "127.0.0.1"); status != http.StatusOK {
+			t.Errorf("with the recommended Host: got status %d, want 200", status)
+		}
+	})
+}
+
 func TestServeAcceptsABarePort(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

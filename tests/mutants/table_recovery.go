@@ -238,7 +238,7 @@ var recoveryMutants = []mutant{
 	{
 		name:  "web-ui-accepts-cross-origin-actions",
 		file:  "internal/tooling/webui/handler.go",
-		old:   "http.NewCrossOriginProtection().Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)",
+		old:   "protection.Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)",
 		new:   "h.serveAction(w, r)",
 		pkg:   "tickets",
 		tests: []string{"TestActionsNeedTheOptionAndTheSameOrigin"},

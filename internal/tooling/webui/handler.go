@@ -1,6 +1,6 @@
 // Package webui implements the web UI of package tickets and of the "idempotency serve" command.
 //
-// It may import the root package, doctor, inspection, triage, sanitize and package store, but no implementation of a store.
+// It may import the root package, doctor, triage, sanitize and package store, but no implementation of a store.
 package webui
 
 import (
@@ -22,7 +22,7 @@ type Config struct {
 	// Inspect checks the health of the table, as [doctor.Inspect] does.
 	Inspect func(ctx context.Context, db *gorm.DB) (*doctor.Report, error)
 
-	// Actions allows retrying and discarding.
+	// Actions allows retrying, cancelling and discarding.
 	Actions Feature
 
 	// Payloads shows the URL, the headers and the body of a message.
@@ -59,11 +59,28 @@ func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Allow", "GET, HEAD")
 		http.Error(w, "The web UI is read-only. Use GET or HEAD.", http.StatusMethodNotAllowed)
 	case r.Method == http.MethodPost:
-		http.NewCrossOriginProtection().Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)
+		protection := http.NewCrossOriginProtection()
+		protection.SetDenyHandler(http.HandlerFunc(h.denyAction))
+		protection.Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)
 	default:
 		w.Header().Set("Allow", "GET, HEAD, POST")
 		http.Error(w, "Use GET, HEAD or POST.", http.StatusMethodNotAllowed)
 	}
+}
+
+// denyAction rejects a cross-origin request. Browsers omit Sec-Fetch-Site over plain HTTP, and only then is Origin
+// compared with Host, which a proxy may have changed.
+func (h handler) denyAction(w http.ResponseWriter, r *http.Request) {
+	cause := "The browser sent the request from another site."
+	if r.Header.Get("Sec-Fetch-Site") == "" {
+		cause = "The Origin header does not match the Host header, probably because a reverse proxy has changed Host. " +
+			"Use HTTPS. If the UI is mounted in an application, the proxy can instead preserve Host with its port " +
+			"(nginx: proxy_set_header Host $http_host)."
+	}
+	ctx := r.Context()
+	h.db.Logger.Warn(ctx, "idempotency web UI: denied an action, origin=%.200q host=%.200q remote=%q: %s",
+		r.Header.Get("Origin"), r.Host, r.RemoteAddr, cause)
+	h.renderError(ctx, w, h.newPage(ctx), "Action denied", &requestError{status: http.StatusForbidden, message: cause})
 }
 
 func (h handler) servePage(w http.ResponseWriter, r *http.Request) {
