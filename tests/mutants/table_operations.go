@@ -295,8 +295,8 @@ var operationsMutants = []mutant{
 	{
 		name:  "misparsed-dsn-is-accepted",
 		file:  "internal/tooling/dsn/dsn.go",
-		old:   "err != nil || isMisparsed(text, config)",
-		new:   "err != nil",
+		old:   "isMisparsed(text, config)",
+		new:   "false",
 		pkg:   "internal/tooling/dsn",
 		tests: []string{"TestParseRejectsUnescapedPasswords"},
 	},
