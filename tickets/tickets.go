@@ -5,11 +5,11 @@
 //
 // The UI finds an event by its full or partial ID. It shows when the event was received, its stored response or last
 // error, and which transaction is processing it. The overview has charts of processed and failed events per hour, the
-// failures, pending messages and dead letters of each source, and the findings of [doctor.Inspect]. Times are in UTC.
+// failures, pending messages and dead letters of each source, and the findings of package doctor. Times are in UTC.
 //
 // [Handler] is read-only. [NewHandler] can also show payloads, and retry, cancel or discard events.
 //
-// The package imports doctor and GORM, but no database driver.
+// The package imports GORM, but no database driver.
 package tickets
 
 import (
@@ -17,7 +17,6 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 )
 
@@ -51,7 +50,6 @@ type Options struct {
 //	mux.Handle("/admin/events", requireAdmin(ui))
 func NewHandler(db *gorm.DB, options Options) http.Handler {
 	return webui.New(db, webui.Config{
-		Inspect:  doctor.Inspect,
 		Actions:  webui.Feature{Enabled: options.AllowActions, Setting: "tickets.Options.AllowActions"},
 		Errors:   webui.Feature{Enabled: options.ShowErrors || options.ShowPayloads, Setting: "tickets.Options.ShowErrors"},
 		Payloads: webui.Feature{Enabled: options.ShowPayloads, Setting: "tickets.Options.ShowPayloads"},

@@ -35,15 +35,15 @@ func TestDoctorWarnsAboutTheInbox(t *testing.T) {
 		const age = 50*time.Hour + time.Minute
 		d := backlogtest.New(t)
 		d.AddRetrying("github", 2, age)
-		runSteps(t, d.DSN, []step{{"", "doctor", 0, `Findings: 0|"github": 2 pending messages (oldest 2d 2h, 2 retrying)` + "\n"}})
+		runSteps(t, d.DSN, []step{{"", "doctor", 2, `Findings: 1|failing-messages|"github": 2 pending messages (oldest 2d 2h, 2 retrying)` + "\n"}})
 
 		d.AddDue("github", 1, age)
-		runSteps(t, d.DSN, []step{{"", "doctor", 2, "Findings: 1\n\nWARNING  stalled-inbox|3 pending messages (oldest 2d 2h, 2 retrying, stalled for 2d 2h)"}})
+		runSteps(t, d.DSN, []step{{"", "doctor", 2, "Findings: 2|WARNING  stalled-inbox|3 pending messages (oldest 2d 2h, 2 retrying, stalled for 2d 2h)"}})
 
 		d.Process("github", nil)
 		d.AddDeadLetters("z\u202e", 1, age)
 		runSteps(t, d.DSN, []step{
-			{"", "doctor", 2, "Findings: 1\n\nWARNING  dead-letters|" + `Source "z\u202e"|EVENTS` + "\n" + `"z\u202e": 1 dead letter (oldest 2d 2h)`},
+			{"", "doctor", 2, "Findings: 2\n\nWARNING  dead-letters|" + `Source "z\u202e"|EVENTS` + "\n" + `"z\u202e": 1 dead letter (oldest 2d 2h)`},
 			{"", "doctor --json", 2, `"healthy": false|"check": "dead-letters"|"source": "z\u202e"|"dead_letters": 1|"retrying_messages": 2`},
 		})
 	})
@@ -78,4 +78,21 @@ func TestDoctorPrintsOnlyTheMostUrgentSources(t *testing.T) {
 			t.Errorf("got line %d %q, want the prefix %q", i, lines[i], want)
 		}
 	}
+}
+
+func TestInboxThatRowLevelSecurityHidesIsNotEmpty(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := backlogtest.New(t)
+		d.AddDeadLetters("github", 1, time.Hour)
+		reader := d.DSNOfReader("idempotency_keys", "idempotency_keys_failures", "idempotency_keys_inbox")
+		d.Exec("ALTER TABLE idempotency_keys_inbox ENABLE ROW LEVEL SECURITY")
+		runSteps(t, reader, []step{
+			{args: "stats", want: "were not counted|row-level security"},
+			{args: "list --dead", status: exitFindings, want: "row-level security"},
+			{args: "doctor", status: exitFindings, want: "inbox-schema|CREATE POLICY"},
+		})
+		d.Exec("CREATE POLICY everything ON idempotency_keys_inbox USING (true)")
+		runSteps(t, reader, []step{{args: "list --dead", want: "1 dead letter"}})
+	}, testdb.PostgreSQL)
 }

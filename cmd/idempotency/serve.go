@@ -8,7 +8,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -18,8 +17,6 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
-	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -109,10 +106,10 @@ func (s *serveCommand) run(command *cobra.Command, _ []string, db *gorm.DB) erro
 // uiConfig shows errors by default only on the loopback interface, so that a shared UI reveals no part of a payload.
 func (s *serveCommand) uiConfig(address net.Addr) webui.Config {
 	return webui.Config{
-		Inspect:  s.inspect,
-		Actions:  webui.Feature{Enabled: s.allowActions, Setting: "idempotency serve --allow-actions"},
-		Payloads: webui.Feature{Enabled: s.showPayloads, Setting: "idempotency serve --show-payloads"},
-		Errors:   webui.Feature{Enabled: s.showPayloads || isLoopback(address), Setting: "idempotency serve --show-payloads"},
+		RetentionUnknown: s.config.Retention == unknownRetention,
+		Actions:          webui.Feature{Enabled: s.allowActions, Setting: "idempotency serve --allow-actions"},
+		Payloads:         webui.Feature{Enabled: s.showPayloads, Setting: "idempotency serve --show-payloads"},
+		Errors:           webui.Feature{Enabled: s.showPayloads || isLoopback(address), Setting: "idempotency serve --show-payloads"},
 	}
 }
 
@@ -171,18 +168,6 @@ func (l requestErrorLogger) Error(ctx context.Context, message string, args ...a
 	if ctx.Err() == nil { // Otherwise the browser has canceled the request.
 		l.Warn(ctx, message, args...)
 	}
-}
-
-// inspect calls doctor.Inspect. If the retention is unknown, it omits the findings that depend on it.
-func (a *application) inspect(ctx context.Context, db *gorm.DB) (*doctor.Report, error) {
-	report, err := doctor.Inspect(ctx, db)
-	if err != nil {
-		return nil, err
-	}
-	if a.config.Retention == unknownRetention {
-		report.Findings = slices.DeleteFunc(report.Findings, func(f doctor.Finding) bool { return f.Check == store.CheckDeletedEarly })
-	}
-	return report, nil
 }
 
 // checkHost rejects requests for any host name other than the server's own. This prevents DNS rebinding, in which an

@@ -44,16 +44,16 @@ groups:
         annotations:
           summary: 'An event of source {{ $labels.source }} first failed {{ $value | humanizeDuration }} ago, and has not been processed'
           description: The provider may have stopped retrying. Run "idempotency list --failed".
-          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#the-provider-has-given-up
+          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#retrying-a-failed-event
 
-  # idempotency_findings comes from ObserveTable, and idempotency_finding from the recipe. The findings dead-letters and
-  # stalled-inbox have their own rules above.
+  # idempotency_findings comes from ObserveTable, and idempotency_finding from the recipe. The findings dead-letters,
+  # failing-messages and stalled-inbox have their own rules above.
   - name: idempotency-findings
     rules:
       - alert: IdempotencyCritical
         expr: >-
           max without (instance, pod) (
-            idempotency_findings{check=~"schema|privileges|deleted-early|outside-group"}
+            idempotency_findings{check=~"schema|inbox-schema|privileges|deleted-early|outside-group"}
             or idempotency_finding{severity="critical"}
           ) > 0
         labels:
@@ -66,8 +66,8 @@ groups:
       - alert: IdempotencyWarning
         expr: >-
           max without (instance, pod) (
-            idempotency_findings{check!~"schema|privileges|deleted-early|outside-group|dead-letters|stalled-inbox"}
-            or idempotency_finding{severity="warning", check!~"dead-letters|stalled-inbox"}
+            idempotency_findings{check!~"schema|inbox-schema|privileges|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox"}
+            or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox"}
           ) > 0
         for: 15m
         labels:

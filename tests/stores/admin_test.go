@@ -131,7 +131,7 @@ func checkOperatorQueries(t *testing.T, db *gorm.DB) {
 		t.Errorf("got %+v, want 2 recent keys that are kept for %v", got, retention)
 	}
 
-	report, err := target.Health(ctx)
+	report, err := admin.Health(ctx, target.Retention)
 	requireNoError(t, err)
 	isAboutTable := func(finding store.Finding) bool { return finding.Check == "schema" || finding.Check == "missing-index" }
 	if report.Keys != 2 || slices.ContainsFunc(report.Findings, isAboutTable) {

@@ -32,6 +32,7 @@ func (s *Store) Inbox() store.Inbox {
 		Bounded:          adminSyntax{}.Bounded,
 		IsMissingTable:   func(err error) bool { return hasNumber(recognize(err), erNoSuchTable) },
 		RunAtEquals:      "run_at = ?",
+		Concat:           func(a, b string) string { return "CONCAT(" + a + ", " + b + ")" },
 		DueHint:          " FORCE INDEX (due)",
 		SkipLocked:       forShareSkipLocked,
 		AllowSkipLocked:  allowSkipLocked,

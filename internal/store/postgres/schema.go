@@ -168,7 +168,7 @@ share AS ( -- A partition with modulus m covers 1/m of all hashes, and each modu
     FROM t JOIN pg_catalog.pg_inherits ON inhparent = t.oid JOIN pg_catalog.pg_class c ON c.oid = inhrelid) AS bound) AS bounds
 )
 SELECT kind, message FROM t, LATERAL (VALUES
-  (1, 'fatal', CASE WHEN t.oid IS NULL THEN 'it does not exist in the search path: ` + store.MigrateHint + `, '
+  (1, 'fatal', CASE WHEN t.oid IS NULL THEN 'it does not exist in the search path: ` + store.CreateHint + `, '
     'or correct its name (Config.Table, --table)' END),
   (2, 'fatal', 'it is ' || CASE t.relkind WHEN 'r' THEN NULL WHEN 'p' THEN NULL WHEN 'v' THEN 'a view' WHEN 'm' THEN 'a materialized view'
     WHEN 'f' THEN 'a foreign table' WHEN 'S' THEN 'a sequence' WHEN 'c' THEN 'a composite type' ELSE 'an index' END || ', not a table'),

@@ -37,6 +37,9 @@ type Inbox struct {
 	// RunAtEquals is the condition that run_at equals its argument.
 	RunAtEquals string
 
+	// Concat returns an expression that joins two texts.
+	Concat func(a, b string) string
+
 	// DueHint follows the table's name, and selects the index on source and run_at.
 	DueHint string
 

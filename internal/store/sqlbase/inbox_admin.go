@@ -261,13 +261,11 @@ func (i Inbox) Cancel(ctx context.Context, e store.Executor, batch store.Batch) 
 	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = NULL, running = FALSE, failed_at = " + i.Now + `,
   safe_until = COALESCE(safe_until, received_at),
   last_error = CASE WHEN last_error IN ('', ` + reason + `) THEN ` + reason + `
-    ELSE ` + concat(prefix, "REPLACE(last_error, "+prefix+", '')") + ` END
+    ELSE ` + i.Concat(prefix, "REPLACE(last_error, "+prefix+", '')") + ` END
 WHERE ` + where.SQL
 	count, err := i.writeBatch(ctx, e, query, where.args)
 	return count, i.WrapError("cancel messages", err)
 }
-
-func concat(a, b string) string { return "CONCAT(" + a + ", " + b + ")" }
 
 // Discard implements store.Inbox. The plus sign keeps SQLite from reading an index of all dead letters.
 func (i Inbox) Discard(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {

@@ -35,6 +35,7 @@ func (s *Store) Inbox() store.Inbox {
 		Bounded:         adminSyntax{}.Bounded,
 		IsMissingTable:  func(err error) bool { return containsText(err, "no such table") },
 		RunAtEquals:     "julianday(run_at) = julianday(?)", // An operator may have written it in another format.
+		Concat:          func(a, b string) string { return a + " || " + b },
 		DeleteByKey:     "DELETE FROM " + name,
 		Inline:          func(e store.Executor) store.Executor { return e },
 		Recognize:       recognize,

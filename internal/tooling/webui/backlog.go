@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
@@ -13,12 +12,7 @@ import (
 const maxBacklogRows = 50
 
 // backlog has the numbers of unprocessed events of each source that has any.
-type backlog struct {
-	sources []doctor.SourceBacklog
-
-	// counted has the kinds whose tables could be read. The other numbers are unknown.
-	counted triage.Kinds
-}
+type backlog struct{ triage.Backlog }
 
 // backlogRow is a source in the overview's table.
 type backlogRow struct {
@@ -48,42 +42,26 @@ func (p *page) countBacklog(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	var sources []doctor.SourceBacklog
-	for _, source := range counted.Sources {
-		sources = append(sources, doctor.SourceBacklog(source))
-	}
-	p.setBacklog(sources, counted.Tables.Kinds())
+	p.setBacklog(counted)
 	return nil
 }
 
-// useReportedBacklog sets p.Backlog from the health report, which has already counted the messages.
-func (p *page) useReportedBacklog(reported doctor.Backlog) {
-	var counted triage.Kinds
-	if reported.FailuresTable.State == doctor.TableReadable {
-		counted |= triage.Failures
-	}
-	if reported.InboxTable.State == doctor.TableReadable {
-		counted |= triage.DeadLetters | triage.Waiting
-	}
-	p.setBacklog(reported.Sources, counted)
-}
-
 // setBacklog also completes the source menu, because a source can have messages and no keys.
-func (p *page) setBacklog(sources []doctor.SourceBacklog, counted triage.Kinds) {
-	p.Backlog = &backlog{sources: sources, counted: counted}
+func (p *page) setBacklog(counted triage.Backlog) {
+	p.Backlog = &backlog{counted}
 	var names []string
-	for _, source := range sources {
+	for _, source := range counted.Sources {
 		names = append(names, source.Source)
 	}
 	p.addSources(names)
 }
 
 // Counts reports whether the numbers of a view are known.
-func (b *backlog) Counts(v *view) bool { return b != nil && b.counted&v.kind != 0 }
+func (b *backlog) Counts(v *view) bool { return b != nil && b.Tables.Kinds()&v.kind != 0 }
 
 // count returns the number of events that a view has for a source or, given "", for all sources.
 func (b *backlog) count(v *view, source string) (sum int64, isLowerBound bool) {
-	for _, counts := range b.sources {
+	for _, counts := range b.Sources {
 		if source == "" || source == counts.Source {
 			cell := newBacklogCell(v, counts)
 			sum += cell.Count
@@ -96,7 +74,7 @@ func (b *backlog) count(v *view, source string) (sum int64, isLowerBound bool) {
 // Rows returns the overview's table, with a column for each view.
 func (b *backlog) Rows(columns []*view) []backlogRow {
 	var rows []backlogRow
-	for _, counts := range b.sources[:min(len(b.sources), maxBacklogRows)] {
+	for _, counts := range b.Sources[:min(len(b.Sources), maxBacklogRows)] {
 		r := backlogRow{Source: counts.Source}
 		for _, v := range columns {
 			r.Cells = append(r.Cells, newBacklogCell(v, counts))
@@ -107,9 +85,9 @@ func (b *backlog) Rows(columns []*view) []backlogRow {
 }
 
 // Omitted returns the number of sources that Rows omits.
-func (b *backlog) Omitted() int64 { return int64(max(0, len(b.sources)-maxBacklogRows)) }
+func (b *backlog) Omitted() int64 { return int64(max(0, len(b.Sources)-maxBacklogRows)) }
 
-func newBacklogCell(v *view, counts doctor.SourceBacklog) backlogCell {
+func newBacklogCell(v *view, counts triage.SourceBacklog) backlogCell {
 	cell := backlogCell{View: v, URL: newFilter(v, store.Key{Source: counts.Source}).URL()}
 	cell.IsLowerBound = counts.Capped && v.InInbox()
 	switch v {

@@ -1,22 +1,19 @@
 package webui
 
 import (
+	"context"
 	"strings"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // The inbox can be readable and still too slow for the health check.
 func TestUncountedMessagesAreNotShownAsZero(t *testing.T) {
 	t.Parallel()
-	p := &page{tables: &triage.Tables{}, Report: &doctor.Report{Backlog: doctor.Backlog{
-		FailuresTable: doctor.TableStatus{State: doctor.TableReadable},
-		InboxTable:    doctor.TableStatus{State: doctor.TableUnreadable},
-		Sources:       []doctor.SourceBacklog{{Source: "shop", Failures: 1}},
-	}}}
-	p.useReportedBacklog(p.Report.Backlog)
+	p := &page{tables: &triage.Tables{}, Report: &triage.Report{HealthReport: &store.HealthReport{}}}
+	p.setBacklog(triage.Backlog{Tables: triage.Tables{Inbox: context.DeadlineExceeded}, Sources: []triage.SourceBacklog{{Source: "shop", Failures: 1}}})
 	var html strings.Builder
 	if err := pageTemplate.Execute(&html, p); err != nil {
 		t.Fatal(err)
@@ -30,8 +27,8 @@ func TestUncountedMessagesAreNotShownAsZero(t *testing.T) {
 
 func TestCappedCountsAreLowerBounds(t *testing.T) {
 	t.Parallel()
-	p := &page{tables: &triage.Tables{}, Report: &doctor.Report{}}
-	p.setBacklog([]doctor.SourceBacklog{{Source: "large", Failures: 7, Dead: 100_000, Capped: true}, {Source: "small", Dead: 3}}, p.tables.Kinds())
+	p := &page{tables: &triage.Tables{}, Report: &triage.Report{HealthReport: &store.HealthReport{}}}
+	p.setBacklog(triage.Backlog{Sources: []triage.SourceBacklog{{Source: "large", Failures: 7, Dead: 100_000, Capped: true}, {Source: "small", Dead: 3}}})
 	var html strings.Builder
 	if err := pageTemplate.Execute(&html, p); err != nil {
 		t.Fatal(err)

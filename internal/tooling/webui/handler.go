@@ -1,6 +1,6 @@
 // Package webui implements the web UI of package tickets and of the "idempotency serve" command.
 //
-// It may import the root package, doctor, triage, sanitize and package store, but no implementation of a store.
+// It may import the root package, triage, sanitize and package store, but no implementation of a store.
 package webui
 
 import (
@@ -13,14 +13,13 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Config specifies what the web UI may show and do.
 type Config struct {
-	// Inspect checks the health of the table, as [doctor.Inspect] does.
-	Inspect func(ctx context.Context, db *gorm.DB) (*doctor.Report, error)
+	// RetentionUnknown is set if the plugin's retention may differ from the application's.
+	RetentionUnknown bool
 
 	// Actions allows retrying, cancelling and discarding.
 	Actions Feature

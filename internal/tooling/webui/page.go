@@ -10,7 +10,6 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -92,11 +91,12 @@ type page struct {
 	// Backlog is nil unless the page has needed it.
 	Backlog *backlog
 
-	// These are set on the overview page. ReportProblem explains why Report is nil.
+	// These are set on the overview page. ReportProblem explains why Report is nil, and ChartProblem why Chart is empty.
 	Chart         *chart
 	FailureChart  *chart
-	Report        *doctor.Report
+	Report        *triage.Report
 	ReportProblem string
+	ChartProblem  string
 }
 
 // load runs the queries for the page that a URL specifies.
@@ -222,8 +222,10 @@ func (p *page) isOverview() bool { return p.ID == "" && p.Source == "" && !p.IsO
 // loadOverview loads the charts and the health report, which has the backlog. The page is still useful without the report.
 func (p *page) loadOverview(ctx context.Context) error {
 	counts, err := p.admin.CountByHour(ctx)
-	if err != nil {
-		return err
+	if err != nil { // A large burst can make the query time out, just when the findings are needed.
+		counts = store.HourlyCounts{}
+		p.ChartProblem = "The processed events could not be counted. See the server log for details."
+		p.db.Logger.Warn(ctx, "idempotency web UI: chart: %v", err)
 	}
 	p.Chart = newChart(counts, p.Now)
 
@@ -240,12 +242,15 @@ func (p *page) loadOverview(ctx context.Context) error {
 	}
 	p.FailureChart = newFailureChart(series, p.Now)
 
-	p.Report, err = p.Inspect(ctx, p.db)
+	p.Report, err = p.triage.Inspect(ctx)
 	if err != nil {
 		p.ReportProblem = "The health check could not run, so the numbers of unprocessed events are unknown. See the server log for details."
 		p.db.Logger.Warn(ctx, "idempotency web UI: health check: %v", err)
 		return nil
 	}
-	p.useReportedBacklog(p.Report.Backlog)
+	if p.RetentionUnknown {
+		p.Report.IgnoreRetention()
+	}
+	p.setBacklog(p.Report.Backlog)
 	return nil
 }
