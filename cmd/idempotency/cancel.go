@@ -23,6 +23,8 @@ whatever sends the messages first.
 
 A running attempt cannot be stopped, so the command lists those messages. If
 such an attempt fails, it is retried: run the command again to prevent that.
+--force cancels running messages too. Use it if their workers were killed: a
+worker that is still running may complete its message.
 
 ` + selectionHelp(receipt) + `
 With --error, it also omits the messages that fail after the count.
@@ -30,7 +32,11 @@ With --error, it also omits the messages that fail after the count.
 The exit status is 1 if nothing was cancelled, or if a match is still pending.`
 
 // cancelCommand is the state of the cancel command.
-type cancelCommand struct{ selector }
+type cancelCommand struct {
+	selector
+
+	force bool
+}
 
 func newCancel(stdout io.Writer) *cobra.Command {
 	c := &cancelCommand{selector: selector{clock: receipt, columns: terminalWidth(stdout)}}
@@ -50,6 +56,7 @@ func newCancel(stdout io.Writer) *cobra.Command {
 		RunE: c.withDB(c.run),
 	}
 	c.addSelectionFlags(command)
+	command.Flags().BoolVar(&c.force, "force", false, "also cancel the messages that a worker has reserved")
 	return command
 }
 
@@ -91,7 +98,7 @@ func (c *cancelCommand) apply(command *cobra.Command, t target, matches triage.S
 	}
 	c.printMatches(command, matches, quantity(matches.Total(), "pending message"))
 	subject := quantity(matches.Total(), "message")
-	if matches.Running > 0 {
+	if matches.Running > 0 && !c.force {
 		subject += fmt.Sprintf(", except those that are running (now %d)", matches.Running)
 	}
 	if c.dryRun {
@@ -112,7 +119,10 @@ func (c *cancelCommand) apply(command *cobra.Command, t target, matches triage.S
 		c.printResultf(command, "Still running: %v", key)
 	}
 	if missed := matches.Total() - done.Cancelled; missed > 0 {
-		printNotes(command, "Could not stop "+quantity(missed, "message")+" that a worker or another operator reached first.")
+		printNotes(command, "Workers or other operators reached "+quantity(missed, "counted message")+" first.")
+	}
+	if done.Forced > 0 {
+		printNotes(command, "--force cancelled "+quantity(done.Forced, "running message")+". A worker that is still running may complete its message.")
 	}
 	if done.Cancelled > 0 {
 		printNotes(command, `Cancelled messages are dead letters. Release them with "idempotency retry", or delete them with "idempotency discard".`)
@@ -123,8 +133,9 @@ func (c *cancelCommand) apply(command *cobra.Command, t target, matches triage.S
 func (c *cancelCommand) cancel(command *cobra.Command, matches triage.Summary) (triage.Cancellation, error) {
 	progress := newProgressLine(command.ErrOrStderr())
 	defer progress.clear()
-	return c.triage.Cancel(command.Context(), matches.Confirmed, func(done triage.Counts) {
-		progress.showPart("Cancelling", done.Total(), matches.Total())
+	return c.triage.Cancel(command.Context(), matches.Confirmed, triage.CancelOptions{
+		Force:    c.force,
+		Progress: func(done triage.Counts) { progress.showPart("Cancelling", done.Total(), matches.Total()) },
 	})
 }
 
@@ -136,8 +147,8 @@ func incompleteCancellation(done triage.Cancellation) error {
 		return fmt.Errorf("still pending: %s that started or arrived after the count. Run the command again, "+
 			"and check that nothing adds more", quantity(remaining.Total(), "message"))
 	case remaining.Running > 0:
-		return fmt.Errorf("could not stop %s. An attempt that fails is retried, so run the command again when it has ended",
-			quantity(remaining.Running, "running message"))
+		return fmt.Errorf("still running: %s. An attempt that fails is retried, so run the command again when it has ended. "+
+			"If its worker was killed, add --force", quantity(remaining.Running, "message"))
 	case done.Cancelled == 0:
 		return errors.New("nothing was changed, because no matching message is pending any more")
 	}

@@ -28,7 +28,7 @@ func TestCancelOfASelection(t *testing.T) {
 		recent := words("cancel", "--source", "shop", "--since", "1h", "-y")
 		i.run(
 			lookupCase{args: recent, want: words("Found 3 pending messages:\n  2  shop: (no failed attempt)\n  1  shop: later", "Cancelled 3 messages.")},
-			lookupCase{args: recent, status: exitFailed, want: words("there are no pending messages", "a receipt since")},
+			lookupCase{args: recent, status: exitFailed, want: words("there are no pending messages", "a receipt time since")},
 			lookupCase{args: words("list", "--dead"), want: words("3  cancelled by an operator")},
 			lookupCase{args: words("show", "failing"), status: exitFailed, want: words("cancelled by an operator", "bank is down")},
 		)
@@ -51,7 +51,7 @@ func TestCancelReportsWhatItCouldNotStop(t *testing.T) {
 			{args: "cancel evt_processed -y", status: exitFailed, want: "has already been processed"},
 			{args: "cancel evt_dead -y", status: exitFailed, want: "it is a dead letter"},
 			{args: "cancel evt_failed -y", status: exitFailed, want: "only a pending message"},
-			{args: "cancel evt_running -y", status: exitFailed, want: `Cancelled 0|Still running: event "evt_running"|could not stop 1 running message`},
+			{args: "cancel evt_running -y", status: exitFailed, want: `Cancelled 0|Still running: event "evt_running"|still running: 1 message|--force`},
 			{args: "cancel --source shop evt_stalled -y", want: "Cancelled 1 message."},
 		})
 		got := captureStreams(t, dsn, "cancel", "--all", "-y", "--json")
@@ -60,5 +60,6 @@ func TestCancelReportsWhatItCouldNotStop(t *testing.T) {
 		if got.status != exitFailed || !strings.Contains(strings.Join(strings.Fields(got.stdout), ""), want) {
 			t.Errorf("got %+v, want status 1 and %s", got, want)
 		}
+		runSteps(t, dsn, []step{{args: "cancel --all --force -y", want: "Cancelled 1 message.|--force cancelled 1 running message"}})
 	})
 }

@@ -88,9 +88,7 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 		return done, stoppedEarly(err, done.Total(), "discarded at least "+describeCounts(done))
 	}
 	d.printResultf(command, "Discarded %s.", describeCounts(done))
-	if unchanged := matches.Total() - done.Total(); unchanged > 0 {
-		printNotes(command, "Skipped "+quantity(unchanged, "event")+" that changed after the count, for example because of a redelivery or another operator.")
-	}
+	printNotes(command, changedMeanwhileNote(matches.Total(), done.Total()))
 	return done, nil
 }
 

@@ -31,8 +31,8 @@ For one event, --force also ends a worker's reservation. Use it if that worker
 was killed. If it is still running, an external call may be made twice.
 
 --rate limits how fast the messages become due. If the workers are slower than
-that, new messages of the same source wait behind them. To speed up an earlier
-retry, repeat it with a higher rate.
+that, new messages of the same source wait behind them. To change the rate of an
+earlier retry, repeat it.
 
 The exit status is 1 if no message matches, or if one needs --force.`
 
@@ -155,9 +155,7 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 		return done, stoppedEarly(err, done.Total(), "retried at least "+describeCounts(done))
 	}
 	r.printResultf(command, "Retried %s.", describeCounts(done))
-	if unchanged := matched - done.Total() - done.Expired; unchanged > 0 {
-		printNotes(command, "Skipped "+quantity(unchanged, "message")+" that changed after the count, or that an earlier retry makes due sooner.")
-	}
+	printNotes(command, changedMeanwhileNote(matched, done.Total()+done.Expired))
 	if done.Total() > 0 {
 		const workersNote = `The application's workers process the messages. To follow their progress, run "idempotency stats".`
 		printNotes(command, workersNote, r.spreadNote(done.Total()))
@@ -244,7 +242,11 @@ func (r *retryCommand) nothingToRetry(ctx context.Context, plan retryPlan) error
 	if plan.failures > 0 {
 		return errors.New("nothing can be retried, because the selection matches only " + describeFailuresWithoutPayload(plan.failures))
 	}
-	return r.emptySelection(ctx, "dead letters or waiting messages")
+	err := r.emptySelection(ctx, "dead letters or waiting messages")
+	if r.force {
+		return fmt.Errorf("%w. --force ends a reservation only if you specify one event", err)
+	}
+	return err
 }
 
 func describeFailuresWithoutPayload(count int64) string {

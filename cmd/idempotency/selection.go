@@ -36,7 +36,7 @@ type eventTime string
 
 const (
 	lastFailure eventTime = "last failure"
-	receipt     eventTime = "receipt"
+	receipt     eventTime = "receipt time"
 )
 
 // selector is what retry, cancel and discard share: the arguments that select events, and the count that precedes a change.
@@ -318,6 +318,15 @@ func stoppedEarly(err error, changed int64, result string) error {
 		return fmt.Errorf("stopped in the first batch: %w. To continue, run the command again", err)
 	}
 	return fmt.Errorf("%w. The command has %s. To continue, run the command again", err, result)
+}
+
+// changedMeanwhileNote explains why a command has reached fewer events than it counted. It returns "" if it has not.
+func changedMeanwhileNote(counted, reached int64) string {
+	if reached >= counted {
+		return ""
+	}
+	return fmt.Sprintf("Skipped %s that changed after the count, for example because of a worker, a redelivery or another operator.",
+		quantity(counted-reached, "event"))
 }
 
 // outcome is the part of the JSON output that retry, cancel and discard share.

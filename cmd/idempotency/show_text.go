@@ -163,7 +163,8 @@ func retryLine(event triage.Event) string {
 	case event.State == triage.Dead:
 		return "none scheduled"
 	case event.IsRunning():
-		return "an attempt is running, and is reserved until " + event.NextAttempt.UTC().Format(time.RFC3339)
+		return "an attempt is running, and is reserved until " + event.NextAttempt.UTC().Format(time.RFC3339) +
+			"; if its worker was killed, --force ends that"
 	case event.Expired:
 		return "becomes a dead letter at " + timeLine(event.NextAttempt) + "; " + forced
 	case event.Kind == triage.Waiting:

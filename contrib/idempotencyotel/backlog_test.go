@@ -58,7 +58,7 @@ func TestBacklogGauges(t *testing.T) {
 
 		got := gaugesOf(t, connect(t, d.DSN, idempotency.Config{Sources: map[string]idempotency.SourceConfig{"listed": {}}}))
 		got.want(t, points{"": 1}, "idempotency.failures.readable", "idempotency.inbox.readable")
-		got.want(t, points{"check=none": 0, "check=dead-letters": 1, "check=stalled-inbox": 1}, "idempotency.findings")
+		got.want(t, points{"check=none": 0, "check=dead-letters": 1, "check=failing-messages": 1, "check=stalled-inbox": 1}, "idempotency.findings")
 		for name, want := range map[string]int64{
 			"idempotency.unresolved.failures": 1,
 			"idempotency.oldest.failure":      8,

@@ -37,14 +37,17 @@ type InboxAdmin interface {
 	Find(ctx context.Context, e Executor, key Key, limit int) ([]MessageSummary, error)
 
 	// Retry gives the messages of a batch all of their attempts, the first after delay, and returns their number. It clears
-	// a SafeUntil that has passed. It omits the messages that:
-	//   - are due, or that an earlier retry makes due within delay;
+	// a SafeUntil that has passed, and the reason of a cancellation. It omits the messages that:
+	//   - are due, or have had neither an attempt nor a pause since their last retry;
 	//   - expired after batch.ExpiredBy;
 	//   - are reserved beyond batch.ReservedUntil.
 	Retry(ctx context.Context, e Executor, batch Batch, delay time.Duration) (int64, error)
 
-	// Cancel turns the pending messages of a batch into dead letters, unless they are reserved, and returns their number.
-	// It puts CancelReason before their errors. A message whose retry was forced becomes expired again.
+	// AllowRetry counts a pause for the messages of a batch that an earlier retry has scheduled, so that Retry includes them.
+	AllowRetry(ctx context.Context, e Executor, batch Batch) (int64, error)
+
+	// Cancel turns the pending messages of a batch into dead letters, unless they are reserved beyond batch.ReservedUntil, and
+	// returns their number. It puts CancelReason before their errors. A message whose retry was forced becomes expired again.
 	Cancel(ctx context.Context, e Executor, batch Batch) (int64, error)
 
 	// Discard deletes the dead letters of a batch, and returns their number.
@@ -139,7 +142,7 @@ type Batch struct {
 	// ExpiredBy is the latest SafeUntil that the operator has agreed to ignore. It is zero unless a retry is forced.
 	ExpiredBy time.Time
 
-	// ReservedUntil is the end of the latest reservation that a retry may end. It is normally zero.
+	// ReservedUntil is the end of the latest reservation that the operator has agreed to end. It is normally zero.
 	ReservedUntil time.Time
 }
 

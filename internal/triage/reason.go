@@ -4,6 +4,8 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"regexp"
+	"slices"
+	"strconv"
 	"strings"
 	"unicode"
 
@@ -36,7 +38,7 @@ func (e Event) errorContains(wanted string) bool {
 	wanted = strings.ToLower(wanted)
 	isIn := func(text string) bool { return strings.Contains(strings.ToLower(text), wanted) }
 	text := e.errorText()
-	return isIn(text) || isIn(DescribeReason(text)) || strings.Contains(wanted, mask) && isIn(e.maskedReason())
+	return isIn(text) || isIn(DescribeReason(text)) || strings.Contains(wanted, mask) && e.pattern().contains(wanted)
 }
 
 // TextOmitted reports whether a failure has only the type of its error, and not its text.
@@ -66,32 +68,85 @@ func DescribeReason(reason string) string {
 // Group identifies the event's masked reason in a URL or a form, without revealing it. It depends on no other event, so an
 // action assigns each event to the same group as the count before it.
 func (e Event) Group() string {
-	sum := sha256.Sum256([]byte(e.maskedReason()))
+	sum := sha256.Sum256([]byte(e.pattern().masked()))
 	return hex.EncodeToString(sum[:8])
 }
 
 // mask replaces the words that differ between events with the same cause.
 const mask = "<id>"
 
-// maskedReason returns the reason without its IDs, numbers and addresses. It keeps status codes.
-func (e Event) maskedReason() string {
+// pattern is a reason, split into its words and the gaps between them.
+type pattern []part
+
+type part struct {
+	text string
+
+	// isVariable marks an ID, a number or an address, but not a status code.
+	isVariable bool
+}
+
+// longID matches the IDs that would be split into a varying number of words: base64, and an IPv6 address.
+var longID = regexp.MustCompile(`[A-Za-z0-9+/]{60,}=*|\[[0-9a-f]*:[0-9a-f]*:[0-9a-f:]+\]`)
+
+func (e Event) pattern() pattern {
 	id := e.Key.EventID
-	w := word{rest: e.Reason()}
+	w := word{rest: longID.ReplaceAllString(e.Reason(), mask)}
 	if hasSeveralWords := strings.ContainsAny(id, " :/"); hasSeveralWords {
 		w.rest = strings.ReplaceAll(w.rest, id, mask)
 	}
 	idIsDistinctive := len(id) > 1 && strings.ContainsFunc(id, unicode.IsLetter) // "503" could be a status code.
-	var masked strings.Builder
+	var p pattern
 	for w.rest != "" {
 		w = w.next()
-		masked.WriteString(w.gap)
-		if idIsDistinctive && w.text == id || w.isVariable() {
-			masked.WriteString(mask)
-		} else {
-			masked.WriteString(w.text)
+		p = append(p, part{text: w.gap}, part{text: w.text, isVariable: idIsDistinctive && w.text == id || w.isVariable()})
+	}
+	return p
+}
+
+func (p pattern) String() string {
+	var text strings.Builder
+	for _, part := range p {
+		text.WriteString(part.text)
+	}
+	return text.String()
+}
+
+// masked returns the text without any of its variable parts.
+func (p pattern) masked() string {
+	general := slices.Clone(p)
+	general.generalize(nil)
+	return general.String()
+}
+
+// generalize masks the variable parts that another pattern does not share.
+func (p pattern) generalize(other pattern) {
+	for i := range p {
+		isShared := len(other) == len(p) && other[i] == p[i]
+		if p[i].isVariable && !isShared {
+			p[i].text = mask
 		}
 	}
-	return masked.String()
+}
+
+// contains reports whether consecutive parts begin with a lower-case text, in which a mask stands for any variable part.
+func (p pattern) contains(wanted string) bool {
+	for start := range p {
+		rest := wanted
+		for _, part := range p[start:] {
+			text := strings.ToLower(part.text)
+			if part.isVariable && strings.HasPrefix(rest, mask) {
+				text = mask
+			}
+			if strings.HasPrefix(text, rest) {
+				return true
+			}
+			if !strings.HasPrefix(rest, text) {
+				break
+			}
+			rest = rest[len(text):]
+		}
+	}
+	return false
 }
 
 // word is a word of a reason. Its fields are consecutive parts of that text.
@@ -122,18 +177,19 @@ var (
 	// randomLetters matches the generated IDs that happen to have no digit: Stripe's, and those of rand.Text.
 	randomLetters = regexp.MustCompile(`^(?:[a-z]{2,5}_(?:[A-Za-z]{14}|[A-Za-z]{24})|[A-Z]{20,})$`)
 
-	// nameWithDigits matches words such as "x509", "int64", "address_line1" and "http_503".
-	nameWithDigits = regexp.MustCompile(`(?i)^(?:(?:[a-z]+|[a-z]{1,5}\d{1,3}|(?:status|code|error|http)[_-]?\d{3})(?:[_.-]|$))+$`)
-	shortHash      = regexp.MustCompile(`^[0-9a-f]{7,}$`)
+	// nameWithDigits matches words such as "s3", "address_line1", "orders_ibfk_1", "sqs.us-east-1.amazonaws.com" and "http_503",
+	// and the status codes "5xx" and "5.1.1".
+	nameWithDigits = regexp.MustCompile(`^(?:(?:[a-z]+\d?(?:[_.-]|$))+|\w+_ibfk_\d+|[a-z][a-z\d-]*(?:\.[a-z\d-]+)+\.[a-z]+|` +
+		`(?i:status|code|error|http)[_-]?\d{3}|[45]xx|[45]\.\d\.\d+)$`)
 
 	// statusNumber matches the codes that HTTP and SMTP servers use.
-	statusNumber = regexp.MustCompile(`^(?:[23]0\d|[45][0-6]\d|49\d|59\d)$`)
+	statusNumber = regexp.MustCompile(`^(?:20[0-4]|30[1-8]|4[0-2]\d|431|45[0-4]|499|50\d|52\d|53[05]|55[0-4])$`)
 
-	// These match the word before a code, a status, an ID and a port.
-	beforeCode   = regexp.MustCompile(`(?i)(?:status|code|error|errno|sqlstate)$`)
-	beforeStatus = regexp.MustCompile(`(?i)(?:ed|^(?:http|smtp|api|1\.[01]|2|2\.0|response|responds|returns|got|said|says|with))$`)
-	beforeID     = regexp.MustCompile(`(?:I[Dd]|(?i:^id|_id|account|amount|customer|event|invoice|item|job|order|payment|product|receipt|row|user))$`)
-	beforePort   = regexp.MustCompile(`^(?:localhost|.+\..+)$`)
+	// These match the word before a code, an ID and a port.
+	beforeCode = regexp.MustCompile(`(?i)(?:status|code|error|errno|sqlstate|http)$`)
+	beforeID   = regexp.MustCompile(`(?:I[Dd]|(?i:^id|_id|account|amount|customer|event|invoice|item|job|message|order|payment|product|` +
+		`receipt|row|shipment|subscription|tenant|ticket|user))$`)
+	beforePort = regexp.MustCompile(`^(?:localhost|.+\..+)$`)
 )
 
 // isVariable reports whether the word is likely to differ between events that have the same cause.
@@ -145,31 +201,29 @@ func (w word) isVariable() bool {
 	case !strings.ContainsFunc(w.text, unicode.IsDigit):
 		return len(w.text) >= shortestRandomID && strings.ContainsFunc(w.text, unicode.IsUpper) && randomLetters.MatchString(w.text)
 	case nameWithDigits.MatchString(w.text):
-		return shortHash.MatchString(w.text)
+		return beforeID.MatchString(strings.TrimRightFunc(w.text, unicode.IsDigit)) // "user7" is not a name.
 	}
 	return !w.isCode()
 }
 
 // isCode reports whether a word with digits tells causes apart: a status code, or the port of a service.
 func (w word) isCode() bool {
-	const longestCode = len("23505")
-	const longestServicePort = len("5432") // A client's port is longer, and differs for each connection.
+	const longestCode = 6
+	const firstClientPort = 32768
+	followsHost := w.gap == ":" && beforePort.MatchString(w.previous) || w.gap == ">:" // An IPv6 address is masked already.
 	switch {
 	case len(w.text) > longestCode, strings.HasSuffix(w.gap, "/"):
 		return false
 	case beforeCode.MatchString(w.previous):
 		return true
-	case w.gap == ":" && beforePort.MatchString(w.previous):
-		return len(w.text) <= longestServicePort
-	case !statusNumber.MatchString(w.text):
+	case followsHost:
+		port, err := strconv.Atoi(w.text)
+		return err == nil && port < firstClientPort
+	case !statusNumber.MatchString(w.text), strings.HasSuffix(w.gap, "#"):
 		return false
 	}
 
 	// The number could be a status or a small ID. In doubt it is kept, because a split group does less harm than a merged one.
-	startsClause := w.previous == "" || strings.ContainsAny(w.gap, ",;([") || strings.HasSuffix(w.gap, ": ")
-	if startsClause || beforeStatus.MatchString(w.previous) {
-		return true
-	}
-	namesSubject := strings.HasPrefix(strings.TrimPrefix(w.rest, `"`), ":") // Wrapped errors look like "shipment 404: timeout".
-	return !namesSubject && !strings.HasSuffix(w.gap, "#") && !beforeID.MatchString(w.previous)
+	followsNoun := slices.Contains([]string{" ", "=", ` "`, " '"}, w.gap) && beforeID.MatchString(w.previous)
+	return !followsNoun
 }

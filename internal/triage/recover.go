@@ -45,6 +45,17 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 	if err != nil {
 		return Counts{}, err
 	}
+
+	// A retried message may move to a page that is still to be read, where it is recognized by having all of its attempts.
+	// The messages of an earlier retry must therefore lose that mark first.
+	counted := only(t.pending(ctx, selection), func(message Event) bool { return !selection.failedAfterCount(message) })
+	retriedEarlier := only(counted, func(message Event) bool { return message.hasAllAttempts })
+	preparation := batcher{Triage: t, selection: selection, size: store.MaxBatchSize}
+	err = preparation.run(ctx, retriedEarlier, func(batch []Event) (int64, error) { return t.inbox.AllowRetry(ctx, t.pool, batchOf(batch)) })
+	if err != nil {
+		return Counts{}, err
+	}
+
 	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: options.Progress}
 	if options.Rate > 0 {
 		b.size = min(b.size, options.Rate)
@@ -53,9 +64,6 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 	retry := func(messages []Event) (int64, error) {
 		batch := batchOf(messages)
 		for _, message := range messages {
-			if message.IsRunning() {
-				batch.ReservedUntil = later(batch.ReservedUntil, message.NextAttempt)
-			}
 			switch {
 			case !message.Expired:
 			case options.Force && !selection.expiredAfterCount(message):
@@ -68,42 +76,45 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 		return t.inbox.Retry(ctx, t.pool, batch, max(delay, 0))
 	}
 
-	// A retried message is pending, and must not be met again. So those of an earlier retry come first, and the store moves
-	// them only towards the pages that have been read.
-	counted := only(t.pending(ctx, selection), func(message Event) bool { return !selection.failedAfterCount(message) })
-	retriedEarlier := only(counted, func(message Event) bool { return message.hasAllAttempts })
-	attempted := only(counted, func(message Event) bool { return !message.hasAllAttempts })
-	for _, sequence := range []events{retriedEarlier, letters, attempted} {
-		if err := b.run(ctx, sequence, retry); err != nil {
-			return b.done, err
-		}
-	}
-	return b.done, nil
+	err = b.run(ctx, concat(letters, only(counted, func(message Event) bool { return !message.hasAllAttempts })), retry)
+	return b.done, err
+}
+
+// CancelOptions are the options of [Triage.Cancel].
+type CancelOptions struct {
+	// Force includes running messages. Such an attempt may still succeed, but no other follows it.
+	Force bool
+
+	// Progress is called after each batch, unless it is nil.
+	Progress func(Counts)
 }
 
 // Cancellation is the result of [Triage.Cancel].
 type Cancellation struct {
+	// Cancelled includes Forced, the number of messages that were running.
 	Cancelled int64
+	Forced    int64
 
 	// Remaining has the messages that match and are still pending: those that a worker had reserved, and those that were
 	// not counted. It is empty after an error.
 	Remaining Summary
 }
 
-// Cancel turns the selected pending messages into dead letters, beginning with those that are due first. It calls progress
-// after each batch, unless that is nil. It returns what it has changed, also with an error.
+// Cancel turns the selected pending messages into dead letters, beginning with those that are due first. It returns what it
+// has changed, also with an error.
 //
 // Cancel and a worker's reservation each check and change a row in one statement, so only one of them gets the message.
-func (t Triage) Cancel(ctx context.Context, selection Selection, progress func(Counts)) (Cancellation, error) {
+func (t Triage) Cancel(ctx context.Context, selection Selection, options CancelOptions) (Cancellation, error) {
 	if selection.Kinds&AllPending == 0 {
 		return Cancellation{}, nil
 	}
 	selection.Kinds = AllPending // A message may have become due, or ended an attempt, since the count.
 	counted := only(t.pending(ctx, selection), func(message Event) bool {
 		mayHaveNewError := selection.UsesError() && selection.failedAfterCount(message)
-		return !message.IsRunning() && !mayHaveNewError && !selection.receivedAfterCount(message)
+		isReserved := message.IsRunning() && !options.Force
+		return !isReserved && !mayHaveNewError && !selection.receivedAfterCount(message)
 	})
-	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: progress}
+	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: options.Progress}
 	err := b.run(ctx, counted, func(messages []Event) (int64, error) {
 		batch := batchOf(messages)
 		if !selection.UsesError() {
@@ -111,7 +122,7 @@ func (t Triage) Cancel(ctx context.Context, selection Selection, progress func(C
 		}
 		return t.inbox.Cancel(ctx, t.pool, batch)
 	})
-	result := Cancellation{Cancelled: b.done.Total()}
+	result := Cancellation{Cancelled: b.done.Total(), Forced: b.done.Running}
 	if err == nil {
 		result.Remaining, err = t.Count(ctx, selection, nil)
 	}
@@ -218,6 +229,9 @@ func batchOf(messages []Event) store.Batch {
 	for _, message := range messages {
 		batch.Messages = append(batch.Messages, message.messageID())
 		batch.FailedBy = later(batch.FailedBy, message.FailedAt)
+		if message.IsRunning() {
+			batch.ReservedUntil = later(batch.ReservedUntil, message.NextAttempt)
+		}
 	}
 	return batch
 }

@@ -83,7 +83,7 @@ func checkDeadLetters(health *store.HealthReport, sources []SourceBacklog) {
 			"These events were accepted, and will not be processed until you retry them.",
 			formatTotal(total, sources), worst.Source, FormatAge(oldest)),
 		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Run "idempotency discard" ` +
-			`for events that must not be processed, and then "idempotency retry --all". See ` + Runbook + "#dead-letters",
+			`for events that must not be processed, including cancelled ones, and then "idempotency retry --all". See ` + Runbook + "#dead-letters",
 	})
 }
 
@@ -108,7 +108,7 @@ func checkFailingMessages(health *store.HealthReport, backlog Backlog) {
 		Severity: store.Warning,
 		Message: fmt.Sprintf("Pending messages that are failing: %s. The oldest, of source %q, was received %s ago. "+
 			"The inbox is still retrying them.", formatTotal(total, backlog.Sources), worst, FormatAge(oldest)),
-		Remedy: `Read the errors with "idempotency list --pending", and fix the cause. Then run "idempotency retry" with --source, ` +
+		Remedy: `Read the errors with "idempotency list --pending", and fix the cause. Then run "idempotency retry" with --source and --error, ` +
 			"so that the messages need not wait for their next attempt. See " + Runbook + "#a-service-was-down",
 	})
 }

@@ -44,8 +44,8 @@ type Selection struct {
 	Until time.Time
 
 	// ReceivedSince and ReceivedUntil likewise limit the time of a message's receipt.
-	ReceivedSince time.Time `json:",omitzero"`
-	ReceivedUntil time.Time `json:",omitzero"`
+	ReceivedSince time.Time
+	ReceivedUntil time.Time
 
 	// ErrorContains is a part of the error, in any case.
 	ErrorContains string
@@ -64,8 +64,9 @@ type Newest struct {
 	DeadLetter time.Time
 	Waiting    time.Time
 
-	// Receipt is when the newest pending message was received.
-	Receipt time.Time `json:",omitzero"`
+	// Receipt is when the newest pending message was received. Queued is the latest next attempt of those that have had none.
+	Receipt time.Time
+	Queued  time.Time
 
 	// Expiry is the latest SafeUntil of an expired message.
 	Expiry time.Time
@@ -81,9 +82,10 @@ func (s Selection) failedAfterCount(message Event) bool {
 	return s.wasCounted() && message.FailedAt.After(s.Counted.Waiting)
 }
 
-// receivedAfterCount is expiredAfterCount for the receipt of a pending message.
+// receivedAfterCount is expiredAfterCount for the receipt of a pending message, or its return from the dead letters.
 func (s Selection) receivedAfterCount(message Event) bool {
-	return s.wasCounted() && message.FirstAt.After(s.Counted.Receipt)
+	isRevived := message.hasAllAttempts && message.NextAttempt.After(s.Counted.Queued)
+	return s.wasCounted() && (isRevived || message.FirstAt.After(s.Counted.Receipt))
 }
 
 func (s Selection) wasCounted() bool { return s.Counted != Newest{} }

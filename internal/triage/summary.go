@@ -83,7 +83,7 @@ type Group struct {
 	// ID is the value for Selection.Group.
 	ID string
 
-	// Reason is masked only if the events have different ones.
+	// Reason has a mask in place of the words that differ between the events.
 	Reason string
 
 	TextOmitted bool
@@ -97,6 +97,8 @@ type Group struct {
 
 	// Newest is the time of the last failure. It is zero for the pending messages that have not failed.
 	Newest time.Time
+
+	pattern pattern
 }
 
 // Label returns the reason, or a description of a group that has none.
@@ -203,16 +205,18 @@ func (s *summarizer) add(event Event) {
 }
 
 func (s *summarizer) addToGroup(event Event) {
-	masked := event.maskedReason()
+	reason := event.pattern()
+	masked := reason.masked()
 	g := s.groups[masked]
 	switch {
 	case g == nil && len(s.groups) == MaxScanned:
 		return
 	case g == nil:
-		g = &Group{ID: event.Group(), Reason: strings.Clone(event.Reason())}
+		g = &Group{ID: event.Group(), Reason: strings.Clone(event.Reason()), pattern: reason}
 		s.groups[masked] = g
 	case g.Reason != event.Reason():
-		g.Reason = masked
+		g.pattern.generalize(reason)
+		g.Reason = g.pattern.String()
 	}
 	g.Count++
 	g.Kinds |= event.Kind
@@ -244,6 +248,9 @@ func (s Selection) extendedTo(event Event) Selection {
 	case Pending:
 		s.Counted.Waiting = later(s.Counted.Waiting, event.FailedAt)
 		s.Counted.Receipt = later(s.Counted.Receipt, event.FirstAt)
+		if event.hasAllAttempts {
+			s.Counted.Queued = later(s.Counted.Queued, event.NextAttempt)
+		}
 	}
 	if event.Expired {
 		s.Counted.Expiry = later(s.Counted.Expiry, event.SafeUntil)

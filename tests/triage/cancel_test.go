@@ -21,7 +21,7 @@ var allPending = triage.Selection{Kinds: triage.AllPending}
 
 func (a *app) wantCancel(selection triage.Selection, want int64, remaining triage.Counts) {
 	a.t.Helper()
-	done, err := a.Cancel(a.ctx, selection, nil)
+	done, err := a.Cancel(a.ctx, selection, triage.CancelOptions{})
 	requireNoError(a.t, err)
 	wantEqual(a.t, "the cancelled messages", done.Cancelled, want)
 	wantEqual(a.t, "the remaining messages", done.Remaining.Counts, remaining)
@@ -121,6 +121,7 @@ func TestCancelCoversOnlyWhatWasCounted(t *testing.T) {
 		all := a.count(allPending)
 		group := a.count(triage.Selection{Kinds: triage.AllPending, Group: all.Groups[0].ID})
 		requireNoError(t, a.inbox.Add(a.db, inbox.Message{Source: "s0", ID: "later"}))
+		a.exec("UPDATE idempotency_keys_inbox SET attempts = 1")
 		a.exec(`UPDATE idempotency_keys_inbox SET last_error = 'error 0', failed_at = '2026-04-01 00:00:00.000000',
 			run_at = '2100-01-01 00:00:00.000000' WHERE source = 's1'`)
 
@@ -128,6 +129,9 @@ func TestCancelCoversOnlyWhatWasCounted(t *testing.T) {
 		a.wantCancel(group.Confirmed, 1, triage.Counts{Waiting: 1})
 		a.wantCancel(all.Confirmed, 2, triage.Counts{Due: 1}) // Another failure does not save a counted message.
 		a.wantRetry(triage.Selection{Kinds: everything, ErrorContains: "error 0"}, triage.RetryOptions{}, triage.Counts{})
+
+		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{}, triage.Counts{Dead: 3})
+		a.wantCancel(all.Confirmed, 0, triage.Counts{Due: 4}) // They were released after the count.
 	})
 }
 
@@ -149,7 +153,7 @@ func TestInterruptedCancelCanBeRepeated(t *testing.T) {
 		ctx, interrupt := context.WithCancel(a.ctx)
 		defer interrupt()
 
-		done, err := a.Cancel(ctx, allPending, func(triage.Counts) { interrupt() })
+		done, err := a.Cancel(ctx, allPending, triage.CancelOptions{Progress: func(triage.Counts) { interrupt() }})
 		wantEqual(t, "whether the error is the interruption", errors.Is(err, context.Canceled), true)
 		wantEqual(t, "the first batch", done.Cancelled, store.MaxBatchSize)
 		a.wantCancel(allPending, 600-store.MaxBatchSize, triage.Counts{})

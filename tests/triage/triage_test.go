@@ -244,3 +244,16 @@ func TestForceOmitsWhatExpiredAfterTheCount(t *testing.T) {
 		wantIDs(t, remaining.Events, "1000001")
 	})
 }
+
+func TestSecondRetryCanSlowDownTheFirst(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.seedDeadLetters(200)
+		soon := time.Now().Add(2*time.Minute).UTC().Format(time.DateTime) + ".000000"
+		if a.db.Name() == "postgres" {
+			soon += "Z"
+		}
+		a.exec("UPDATE idempotency_keys_inbox SET attempts = 0, run_at = '" + soon + "'")
+		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{Rate: 1}, triage.Counts{Waiting: 200})
+	})
+}

@@ -69,21 +69,24 @@ func CallLine(callers []uintptr) string {
 	return ""
 }
 
-// PanicStack formats the stack of the panic that the caller has recovered. The application's frames come first. Those of GORM
-// and this library follow only if the panic began in them, because they would otherwise fill the screen.
+// PanicStack formats the stack of the panic that the caller has recovered. The application's frames come first. Those of Go,
+// GORM and this library follow only if the panic began in them, because they would otherwise fill the screen.
 func PanicStack() string {
 	const webhookPrefix = "github.com/gorm-idempotency/idempotency/webhook."
 	pcs := make([]uintptr, 256)
 	var application, origin []string
 	atOrigin := false
+	goSources := "" // It stays empty in a build with -trimpath.
 	for frame := range framesOf(pcs[:runtime.Callers(2, pcs)]) {
 		text := frame.Function + "\n\t" + position(frame)
+		isStandard := goSources != "" && strings.HasPrefix(frame.File, goSources)
 		switch {
 		case frame.Function == "runtime.gopanic": // The original panic is the last on the stack.
 			atOrigin = true
 			origin = nil
+			goSources = strings.TrimSuffix(frame.File, "runtime/panic.go")
 		case strings.HasPrefix(frame.Function, "runtime."):
-		case !isLibraryFrame(frame) && !strings.HasPrefix(frame.Function, webhookPrefix):
+		case !isStandard && !isLibraryFrame(frame) && !strings.HasPrefix(frame.Function, webhookPrefix):
 			atOrigin = false
 			application = append(application, text)
 		case atOrigin:

@@ -180,7 +180,12 @@ func (i inbox) PendingAfter(ctx context.Context, e store.Executor, scope store.S
 		runAt := p.time(after.RunAt)
 		where += ` AND run_at >= ` + runAt + ` AND (` + order + `) > (` + runAt + `, ` + p.text(after.EventID) + `, ` + p.bytes(after.BodyHash[:]) + `)`
 	}
-	pending, err := collectRows(ctx, e.Conn, scanMessageSummary, summariesQuery(i.firstRows(where, order, limit), order), p.args...)
+	if scope.EventID != "" { // The primary key finds these few rows, so they must be sorted.
+		return i.summaries(ctx, e, "list pending messages", where, order, limit, p.args...)
+	}
+	pending, err := runWith(ctx, i, e, avoidSorting, func(q store.Querier) ([]store.MessageSummary, error) {
+		return collectRows(ctx, q, scanMessageSummary, summariesQuery(i.firstRows(where, order, limit), order), p.args...)
+	})
 	return pending, i.wrapError("list pending messages", err)
 }
 
@@ -256,12 +261,21 @@ func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
 func (i inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	var p params
 	expiredBy := p.time(batch.ExpiredBy)
-	runAt := p.fromNow(delay)
-	isRetryable := `(attempts + pauses > 0 OR run_at > ` + runAt + `) AND (NOT running OR run_at <= ` + p.time(batch.ReservedUntil) + `)`
-	query := `UPDATE ` + i.name + ` SET run_at = ` + runAt + `, running = false, attempts = 0, pauses = 0,
-  safe_until = nullif(greatest(safe_until, ` + expiredBy + `), ` + expiredBy + `)
-WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isNotDue + ` AND ` + isRetryable + `)
+	isOnlyCancelled := `last_error = ` + p.text(store.CancelReason)
+	query := `UPDATE ` + i.name + ` SET run_at = ` + p.fromNow(delay) + `, running = false, attempts = 0, pauses = 0,
+  safe_until = nullif(greatest(safe_until, ` + expiredBy + `), ` + expiredBy + `),
+  failed_at = CASE WHEN ` + isOnlyCancelled + ` THEN NULL ELSE failed_at END,
+  last_error = CASE WHEN ` + isOnlyCancelled + ` THEN '' ELSE replace(last_error, ` + p.text(store.CancelPrefix) + `, '') END
+WHERE ` + p.isIn(batch) + ` AND (num_nulls(run_at) = 1 OR ` + isNotDue + ` AND attempts + pauses > 0 AND ` + p.mayTake(batch) + `)
 AND (` + isSafeToRun + ` OR safe_until <= ` + expiredBy + `)`
+	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	return count, i.wrapError("retry messages", err)
+}
+
+// AllowRetry implements store.Inbox.
+func (i inbox) AllowRetry(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
+	var p params
+	query := `UPDATE ` + i.name + ` SET pauses = 1 WHERE ` + p.isIn(batch) + ` AND attempts + pauses = 0`
 	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
 	return count, i.wrapError("retry messages", err)
 }
@@ -269,15 +283,17 @@ AND (` + isSafeToRun + ` OR safe_until <= ` + expiredBy + `)`
 // Cancel implements store.Inbox.
 func (i inbox) Cancel(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
 	var p params
-	reason := p.text(store.CancelReason)
-	prefix := p.text(store.CancelPrefix)
 	query := `UPDATE ` + i.name + ` SET run_at = NULL, running = false, failed_at = statement_timestamp(),
   safe_until = coalesce(safe_until, received_at),
-  last_error = CASE WHEN last_error IN ('', ` + reason + `) THEN ` + reason + `
-    ELSE ` + prefix + ` || replace(last_error, ` + prefix + `, '') END
-WHERE ` + p.isIn(batch) + ` AND num_nulls(run_at) = 0 AND NOT (running AND ` + isNotDue + `)`
+  last_error = CASE WHEN last_error = '' THEN ` + p.text(store.CancelReason) + ` ELSE ` + p.text(store.CancelPrefix) + ` || last_error END
+WHERE ` + p.isIn(batch) + ` AND num_nulls(run_at) = 0 AND ` + p.mayTake(batch)
 	count, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
 	return count, i.wrapError("cancel messages", err)
+}
+
+// mayTake returns the condition that a pending message has no reservation, other than one that the batch ends.
+func (p *params) mayTake(batch store.Batch) string {
+	return `(NOT (running AND ` + isNotDue + `) OR run_at <= ` + p.time(batch.ReservedUntil) + `)`
 }
 
 // Discard implements store.Inbox. With "IS NULL", the planner could prefer an index of all dead letters to the primary key.
@@ -321,12 +337,20 @@ func (p *params) within(scope store.Scope) string {
 // rows, as it does until autovacuum has analyzed a new backlog.
 const setInboxLimits = setLimits + `, set_config('enable_bitmapscan', 'off', true)`
 
+// avoidSorting keeps the planner from sorting all of such a backlog for each page. The penalty for a sort would enable JIT.
+const avoidSorting = `SELECT set_config('enable_sort', 'off', true), set_config('jit', 'off', true)`
+
 // runBounded calls query in a read-only transaction with the limits of setInboxLimits.
 func runBounded[T any](ctx context.Context, i inbox, e store.Executor, query func(store.Querier) ([]T, error)) ([]T, error) {
+	return runWith(ctx, i, e, setInboxLimits, query)
+}
+
+// runWith calls query in a read-only transaction that begins with the statement settings.
+func runWith[T any](ctx context.Context, i inbox, e store.Executor, settings string, query func(store.Querier) ([]T, error)) ([]T, error) {
 	var values []T
 	err := i.keys.RunInTx(ctx, e.Conn, store.ReadOnly, func(tx gorm.ConnPool) (err error) {
-		if _, err := tx.ExecContext(ctx, setInboxLimits); err != nil {
-			return fmt.Errorf("set the transaction's timeouts: %w", err)
+		if _, err := tx.ExecContext(ctx, settings); err != nil {
+			return fmt.Errorf("configure the transaction: %w", err)
 		}
 		values, err = query(tx)
 		return err

@@ -239,32 +239,46 @@ func (i Inbox) readBounded(ctx context.Context, e store.Executor, scan func(*sql
 	return i.read(ctx, e, scan, i.Bounded(query), args...)
 }
 
-// Retry implements store.Inbox.
+const (
+	cancelReason = "'" + store.CancelReason + "'"
+	cancelPrefix = "'" + store.CancelPrefix + "'"
+)
+
+// Retry implements store.Inbox. It assigns last_error last, because on MySQL an assignment sees those before it.
 func (i Inbox) Retry(ctx context.Context, e store.Executor, batch store.Batch, delay time.Duration) (int64, error) {
 	isForced := holds("safe_until <=", formatTime(batch.ExpiredBy))
-	isRetryable := Condition{
-		SQL:  "(attempts + pauses > 0 OR run_at > " + i.FromNow + ") AND (NOT running OR run_at <= ?)",
-		args: []any{delay.Microseconds(), timeOrNull(batch.ReservedUntil)},
-	}
-	where := isIn(batch).and(isDead.or(i.isNotDue().and(isRetryable))).and(i.isSafeToRun().or(isForced))
-	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.FromNow + ", running = FALSE, attempts = 0, pauses = 0, " +
-		"safe_until = CASE WHEN " + i.isSafeToRun().SQL + " THEN safe_until END WHERE " + where.SQL
+	isWaiting := i.isNotDue().and(Condition{SQL: "attempts + pauses > 0"}).and(i.mayTake(batch))
+	where := isIn(batch).and(isDead.or(isWaiting)).and(i.isSafeToRun().or(isForced))
+	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.FromNow + `, running = FALSE, attempts = 0, pauses = 0,
+  safe_until = CASE WHEN ` + i.isSafeToRun().SQL + ` THEN safe_until END,
+  failed_at = CASE WHEN last_error = ` + cancelReason + ` THEN NULL ELSE failed_at END,
+  last_error = CASE WHEN last_error = ` + cancelReason + ` THEN '' ELSE REPLACE(last_error, ` + cancelPrefix + `, '') END
+WHERE ` + where.SQL
 	count, err := i.writeBatch(ctx, e, query, append([]any{delay.Microseconds()}, where.args...))
+	return count, i.WrapError("retry messages", err)
+}
+
+// AllowRetry implements store.Inbox.
+func (i Inbox) AllowRetry(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
+	where := isIn(batch).and(Condition{SQL: "attempts + pauses = 0"})
+	count, err := i.writeBatch(ctx, e, "UPDATE "+i.Name+ForcePrimaryKey+" SET pauses = 1 WHERE "+where.SQL, where.args)
 	return count, i.WrapError("retry messages", err)
 }
 
 // Cancel implements store.Inbox.
 func (i Inbox) Cancel(ctx context.Context, e store.Executor, batch store.Batch) (int64, error) {
-	const reason = "'" + store.CancelReason + "'"
-	const prefix = "'" + store.CancelPrefix + "'"
-	where := isIn(batch).and(Condition{SQL: "+run_at IS NOT NULL AND NOT (running AND " + i.isNotDue().SQL + ")"})
+	where := isIn(batch).and(Condition{SQL: "+run_at IS NOT NULL"}).and(i.mayTake(batch))
 	query := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = NULL, running = FALSE, failed_at = " + i.Now + `,
   safe_until = COALESCE(safe_until, received_at),
-  last_error = CASE WHEN last_error IN ('', ` + reason + `) THEN ` + reason + `
-    ELSE ` + i.Concat(prefix, "REPLACE(last_error, "+prefix+", '')") + ` END
+  last_error = CASE WHEN last_error = '' THEN ` + cancelReason + ` ELSE ` + i.Concat(cancelPrefix, "last_error") + ` END
 WHERE ` + where.SQL
 	count, err := i.writeBatch(ctx, e, query, where.args)
 	return count, i.WrapError("cancel messages", err)
+}
+
+// mayTake returns the condition that a pending message has no reservation, other than one that the batch ends.
+func (i Inbox) mayTake(batch store.Batch) Condition {
+	return Condition{SQL: "NOT (running AND " + i.isNotDue().SQL + ")"}.or(holds("run_at <=", timeOrNull(batch.ReservedUntil)))
 }
 
 // Discard implements store.Inbox. The plus sign keeps SQLite from reading an index of all dead letters.

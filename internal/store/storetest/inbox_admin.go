@@ -173,8 +173,9 @@ func testInboxRetryAndDiscard(f inboxFixture) {
 	forced := f.summary(expired.MessageID)
 	wantEqual(f.fixture, "Expired after a forced retry", forced.Expired, false)
 	wantEqual(f.fixture, "the delay", forced.RunAt.Sub(forced.FailedAt).Truncate(time.Hour), day)
-	wantCount("a slower retry", 0)(f.inbox.Retry(f.ctx, f.e, batch, 2*day))
-	wantCount("a faster retry", 1)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+	wantCount("a second retry", 0)(f.inbox.Retry(f.ctx, f.e, batch, 0))
+	wantCount("AllowRetry", 1)(f.inbox.AllowRetry(f.ctx, f.e, store.Batch{Messages: []store.MessageID{expired.MessageID}, FailedBy: batch.FailedBy}))
+	wantCount("a retry after that", 1)(f.inbox.Retry(f.ctx, f.e, batch, 0))
 
 	batch.ReservedUntil = running.RunAt.Add(day - time.Microsecond)
 	wantCount("a retry that ends an earlier reservation", 0)(f.inbox.Retry(f.ctx, f.e, batch, 0))
@@ -219,12 +220,15 @@ func testInboxCancel(f inboxFixture) {
 	wantEqual(f.fixture, "Running of a dead letter", f.summary(killed.MessageID).Running, false)
 	batch.FailedBy = due.RunAt.Add(day)
 	wantCancelled(batch, 1)
-
-	// A second round does not add to the errors.
-	_, err := f.inbox.Retry(f.ctx, f.e, batch, 0)
-	f.noError("Retry", err)
-	wantCancelled(batch, 4)
+	batch.ReservedUntil = running.RunAt.Add(day)
+	wantCancelled(batch, 1)
 	wantEqual(f.fixture, "the error", f.summary(due.MessageID).LastError, store.CancelReason)
 	wantEqual(f.fixture, "the error after a failure", f.summary(waiting.MessageID).LastError, store.CancelPrefix+previousError)
 	f.wantTime("SafeUntil", f.summary(due.MessageID).SafeUntil, due.SafeUntil)
+
+	_, err := f.inbox.Retry(f.ctx, f.e, batch, 0)
+	f.noError("Retry", err)
+	wantEqual(f.fixture, "the error after a release", f.summary(due.MessageID).LastError, "")
+	f.wantTime("FailedAt after a release", f.summary(due.MessageID).FailedAt, time.Time{})
+	wantEqual(f.fixture, "the restored error", f.summary(waiting.MessageID).LastError, previousError)
 }

@@ -129,8 +129,8 @@ func (h handler) run(ctx context.Context, request actionRequest) (actionResult, 
 		done, err := t.Retry(ctx, request.Selection, triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate})
 		return actionResult{Changed: done.Total(), Skipped: done.Expired}, err
 	case cancelAction:
-		done, err := t.Cancel(ctx, request.Selection, nil)
-		return actionResult{Changed: done.Cancelled, Skipped: done.Remaining.Total()}, err
+		done, err := t.Cancel(ctx, request.Selection, triage.CancelOptions{})
+		return actionResult{Changed: done.Cancelled, Skipped: done.Remaining.Total(), Missed: max(request.Count-done.Cancelled, 0)}, err
 	}
 	done, err := t.Discard(ctx, request.Selection, nil)
 	return actionResult{Changed: done.Total()}, err
@@ -184,11 +184,17 @@ type actionResult struct {
 	// still pending after a cancellation.
 	Skipped int64
 
+	// Missed is the number of counted messages that were not cancelled.
+	Missed int64
+
 	Interrupted bool
 }
 
 func (r actionResult) query() url.Values {
 	query := url.Values{"done": {r.Action.Name}, "changed": {strconv.FormatInt(r.Changed, 10)}, "skipped": {strconv.FormatInt(r.Skipped, 10)}}
+	if r.Missed > 0 {
+		query.Set("missed", strconv.FormatInt(r.Missed, 10))
+	}
 	if r.Interrupted {
 		query.Set("interrupted", "")
 	}
@@ -203,5 +209,6 @@ func parseActionResult(query url.Values) *actionResult {
 	if done == nil || changedErr != nil || skippedErr != nil {
 		return nil
 	}
-	return &actionResult{Action: done, Changed: changed, Skipped: skipped, Interrupted: query.Has("interrupted")}
+	missed, _ := strconv.ParseInt(query.Get("missed"), 10, 64) // It is optional.
+	return &actionResult{Action: done, Changed: changed, Skipped: skipped, Missed: missed, Interrupted: query.Has("interrupted")}
 }

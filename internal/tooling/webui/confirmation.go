@@ -81,7 +81,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 		query.Set("count", "all")
 		c.CountAllURL = "?" + query.Encode()
 	case c.Count > 0:
-		c.Token = order{Action: requested.Name, Selection: summary.Confirmed, ReturnURL: p.Filter.WithGroup("").URL()}.encode()
+		c.Token = order{Action: requested.Name, Selection: summary.Confirmed, Count: c.Count, ReturnURL: p.Filter.WithGroup("").URL()}.encode()
 	}
 	p.Confirmation = c
 	return nil
@@ -100,6 +100,7 @@ func (p *page) Subject(count int64) string {
 type order struct {
 	Action    string
 	Selection triage.Selection
+	Count     int64
 
 	// ReturnURL is the page that shows the result.
 	ReturnURL string

@@ -148,6 +148,10 @@ func (p *page) listPending(ctx context.Context) (*listing, error) {
 }
 
 func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
+	present := p.Filter
+	if !summary.Partial && summary.Waiting == 0 {
+		present.Kinds &^= triage.Waiting
+	}
 	return &listing{
 		Rows:         p.eventRows(found.Events),
 		StoppedEarly: found.Partial,
@@ -155,7 +159,7 @@ func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
 		IsLowerBound: summary.Partial,
 		Failing:      summary.Failing,
 		Groups:       p.newGroupList(summary),
-		Actions:      p.actionLinks(p.Filter),
+		Actions:      p.actionLinks(present),
 	}
 }
 
