@@ -88,15 +88,34 @@ type part struct {
 // longID matches the IDs that would be split into a varying number of words: base64, and an IPv6 address.
 var longID = regexp.MustCompile(`[A-Za-z0-9+/]{60,}=*|\[[0-9a-f]*:[0-9a-f]*:[0-9a-f:]+\]`)
 
+// mayHaveLongID is much faster than longID.
+func mayHaveLongID(text string) bool {
+	for field := range strings.FieldsFuncSeq(text, func(r rune) bool { return r == ' ' || r == '"' || r == '.' }) {
+		if len(field) >= 60 || strings.Contains(field, "]:") {
+			return true
+		}
+	}
+	return false
+}
+
+// maxWords limits the time and memory that a long reason needs. Its remainder is one variable part.
+const maxWords = 100
+
 func (e Event) pattern() pattern {
 	id := e.Key.EventID
-	w := word{rest: longID.ReplaceAllString(e.Reason(), mask)}
+	w := word{rest: e.Reason()}
+	if mayHaveLongID(w.rest) {
+		w.rest = longID.ReplaceAllString(w.rest, mask)
+	}
 	if hasSeveralWords := strings.ContainsAny(id, " :/"); hasSeveralWords {
 		w.rest = strings.ReplaceAll(w.rest, id, mask)
 	}
 	idIsDistinctive := len(id) > 1 && strings.ContainsFunc(id, unicode.IsLetter) // "503" could be a status code.
 	var p pattern
-	for w.rest != "" {
+	for words := 0; w.rest != ""; words++ {
+		if words == maxWords {
+			return append(p, part{text: w.rest, isVariable: true})
+		}
 		w = w.next()
 		p = append(p, part{text: w.gap}, part{text: w.text, isVariable: idIsDistinctive && w.text == id || w.isVariable()})
 	}

@@ -100,7 +100,7 @@ var recoveryMutants = []mutant{
 		databases: "sqlite",
 	},
 	{
-		name:  "cancel-takes-a-running-message",
+		name:  "operator-takes-a-running-message",
 		file:  "internal/store/postgres/inbox_admin.go",
 		old:   "NOT (running AND ",
 		new:   "NOT (false AND ",

@@ -41,6 +41,7 @@ func TestOneCauseIsOneGroup(t *testing.T) {
 		"user{n} has no INV{n}",
 		"StatusCode: 503, HostID: {base64}=, api error",
 		"dial tcp [2001:db8::{n}:a]:443: refused",
+		"order {n}: " + strings.Repeat("very ", 100) + "long {hash}",
 		"订单A-{n}失败",
 	} {
 		var events []triage.Event

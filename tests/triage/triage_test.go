@@ -255,5 +255,9 @@ func TestSecondRetryCanSlowDownTheFirst(t *testing.T) {
 		}
 		a.exec("UPDATE idempotency_keys_inbox SET attempts = 0, run_at = '" + soon + "'")
 		a.wantRetry(triage.Selection{Kinds: everything}, triage.RetryOptions{Rate: 1}, triage.Counts{Waiting: 200})
+
+		var postponed int64
+		requireNoError(t, a.db.Raw("SELECT count(*) FROM idempotency_keys_inbox WHERE run_at > '"+soon+"'").Scan(&postponed).Error)
+		wantEqual(t, "whether messages were postponed", postponed > 0, true)
 	})
 }
