@@ -10,7 +10,7 @@ import (
 // triage builds searches and batches from that, so that they behave alike on every database.
 //
 // Methods that are documented as bounded have the limits of those of [Admin].
-type InboxAdmin interface {
+type InboxAdmin interface { //nolint:interfacebloat // It lists every query that a database must implement.
 	// Probe returns nil if the table can be read. If it does not exist, the error wraps ErrNoInbox, and the server logs
 	// nothing. It is bounded.
 	Probe(ctx context.Context, e Executor) error

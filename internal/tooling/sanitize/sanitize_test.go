@@ -52,3 +52,12 @@ func TestIndentJSONKeepsADeepValueOnOneLine(t *testing.T) {
 func nested(depth int, inner string) string {
 	return strings.Repeat("[", depth) + inner + strings.Repeat("]", depth)
 }
+
+func TestExcerptKeepsBothEnds(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{"注文 7: EOF": "注文 7: EOF", "注文 7: send the receipt: EOF": "注文 7… EOF"} {
+		if got := Excerpt(text, 9); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
