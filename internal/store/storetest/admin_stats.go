@@ -78,13 +78,14 @@ func testCountByHour(f *fixture) {
 // insertBurst commits thousands of keys that were claimed at the same time.
 func (f *fixture) insertBurst(source string, thousands int, claimedAt time.Time) {
 	f.Helper()
-	for batch := range thousands {
+	const batchSize = 50 // SQLite's driver needs quadratic time to bind arguments.
+	for batch := range thousands * 1000 / batchSize {
 		var args []any
-		for i := range 1000 {
-			args = append(args, source, strconv.Itoa(1000*batch+i), []byte("digest"), f.timeValue(claimedAt))
+		for i := range batchSize {
+			args = append(args, source, strconv.Itoa(batchSize*batch+i), []byte("digest"), f.timeValue(claimedAt))
 		}
 		const insert = "INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at) VALUES (?, ?, ?, ?)"
-		f.exec(f.pool, insert+strings.Repeat(", (?, ?, ?, ?)", 999), args...)
+		f.exec(f.pool, insert+strings.Repeat(", (?, ?, ?, ?)", batchSize-1), args...)
 	}
 }
 
