@@ -12,6 +12,8 @@ import (
 	"time"
 
 	"github.com/pressly/goose/v3"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Export writes the migrations as goose files into dir, the directory of the application's own migrations, and returns
@@ -175,7 +177,7 @@ func (t *target) markerLine(m migration) string {
 // wrongDialectLiteral returns the message of a dialect guard as a SQL literal. The flag is in parentheses because goose
 // treats a word that starts with two dashes as a comment.
 func wrongDialectLiteral(database string) string {
-	return quoteLiteral("These files are for " + database + ". For another database, delete them and export again with its dialect (--dialect).")
+	return store.QuoteLiteral("These files are for " + database + ". For another database, delete them and export again with its dialect (--dialect).")
 }
 
 var (

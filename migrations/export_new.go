@@ -93,7 +93,7 @@ const existingTablesComment = "-- Fails if one of the tables already exists.\n"
 func (b *postgresBackend) existingTablesGuard(tables []store.Table) string {
 	var conditions []string
 	for _, table := range tables {
-		name := quoteLiteral(table.Quoted())
+		name := store.QuoteLiteral(table.Quoted())
 		if b.schemaPerTenant && table.Schema == "" {
 			name = "quote_ident(current_schema()) || '.' || " + name
 		}

@@ -45,10 +45,11 @@ func (b mysqlBackend) catalog() store.Catalog { return mysql.Catalog(b.table) }
 // failIf needs a message of at most 200 characters, without a comma. MySQL would truncate any other.
 func (mysqlBackend) failIf(query, message string) string {
 	return "-- MySQL has no conditional SIGNAL outside stored programs, so an invalid sql_mode carries the message.\n" +
-		"SET SESSION sql_mode = IF((" + query + "),\n  " + quoteLiteral(message) + ",\n  @@SESSION.sql_mode);\n"
+		"SET SESSION sql_mode = IF((" + query + "),\n  " + store.QuoteLiteral(message) + ",\n  @@SESSION.sql_mode);\n"
 }
 
 // isMySQLConflict reports whether MySQL or MariaDB rolled a transaction back in favour of a concurrent one.
 func isMySQLConflict(err error) bool { return mysql.Dialect{}.IsConflict(err) }
 
+// mysqlWhereTable serves the files that may not import a store.
 func mysqlWhereTable(table store.Table) string { return mysql.WhereTable(table) }

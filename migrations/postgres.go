@@ -83,7 +83,7 @@ func (b *postgresBackend) recordIfIndexedSQL(version int64) string {
   SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
   WHERE indrelid = pg_catalog.to_regclass(%s) AND attname = 'expires_at' AND indisvalid) THEN
 %sEND IF; END $version$;
-`, quoteLiteral(b.table.Quoted()), b.recordVersionSQL(version))
+`, store.QuoteLiteral(b.table.Quoted()), b.recordVersionSQL(version))
 }
 
 // splitScript does not split. Without arguments the driver sends the whole script in one message, and the server runs it
@@ -112,7 +112,7 @@ func (b *postgresBackend) catalog() store.Catalog { return postgres.Catalog(b.ta
 func (*postgresBackend) failIf(query, message string) string {
 	return "-- +goose StatementBegin\n" +
 		"DO $guard$ BEGIN IF (" + query + ") THEN\n" +
-		"  RAISE EXCEPTION " + quoteLiteral(message) + ";\n" +
+		"  RAISE EXCEPTION " + store.QuoteLiteral(message) + ";\n" +
 		"END IF; END $guard$;\n" +
 		"-- +goose StatementEnd\n"
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
@@ -24,7 +25,7 @@ const distributedTableCheck = `  -- A table that Citus has distributed counts as
 // skipIndexIfDistributed rewrites migration 2 to leave the index of a distributed table to the concurrent build. The
 // file itself is released and cannot change. It would find such a table empty, whatever its size.
 func (b *postgresBackend) skipIndexIfDistributed(text string) string {
-	check := fmt.Sprintf(distributedTableCheck, quoteLiteral(b.table.Quoted()))
+	check := fmt.Sprintf(distributedTableCheck, store.QuoteLiteral(b.table.Quoted()))
 	return strings.Replace(text, smallTableCheck, check+smallTableCheck, 1)
 }
 

@@ -57,7 +57,7 @@ func (b *postgresBackend) partitionIndex(text string) string {
 	}
 	statements := strings.NewReplacer(
 		"{table}", b.table.Quoted(),
-		"{table literal}", quoteLiteral(b.table.Quoted()),
+		"{table literal}", store.QuoteLiteral(b.table.Quoted()),
 		"{index}", b.quoteIdent(b.indexPrefix+"_expires_at"),
 		"{builds}", builds.String(),
 	).Replace(partitionedIndexTemplate)

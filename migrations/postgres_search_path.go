@@ -139,7 +139,7 @@ func (b *postgresBackend) missingSchemaGuardSQL() string {
 BEGIN IF first_schema IS DISTINCT FROM current_schema() THEN
   RAISE EXCEPTION %s, first_schema;
 END IF; END $tenant$;
-`, firstSchemaSQL, quoteLiteral(fmt.Sprintf(missingSchemaMessage, "%")))
+`, firstSchemaSQL, store.QuoteLiteral(fmt.Sprintf(missingSchemaMessage, "%")))
 }
 
 // hiddenKeysWarningSQL returns the second warning of locationWarning as SQL, for the script to run before it creates the
@@ -155,7 +155,7 @@ func (b *postgresBackend) hiddenKeysWarningSQL() string {
     RAISE WARNING %s, current_schema();
   END IF;
 END IF; END $hidden$;
-`, b.inLaterSchemaQuery(), b.table.Quoted(), quoteLiteral(message))
+`, b.inLaterSchemaQuery(), b.table.Quoted(), store.QuoteLiteral(message))
 }
 
 // sharedTableWarningSQL returns the first warning of locationWarning as SQL, for the end of the script.
@@ -166,7 +166,7 @@ func (b *postgresBackend) sharedTableWarningSQL() string {
 	message := "schema % has no table " + b.table.Name + " of its own, so tenants can receive each other's responses: " +
 		`run "idempotency migrate validate" for the fix`
 	return fmt.Sprintf("DO $shared$ BEGIN IF EXISTS (%s) THEN\n  RAISE WARNING %s, current_schema();\nEND IF; END $shared$;\n",
-		b.inLaterSchemaQuery(), quoteLiteral(message))
+		b.inLaterSchemaQuery(), store.QuoteLiteral(message))
 }
 
 func (b *postgresBackend) inboxLocationGuard() string {
@@ -182,12 +182,12 @@ func (b *postgresBackend) inboxLocationGuard() string {
 // inLaterSchemaQuery returns a query that has a row if the key table is found in a schema other than the current one.
 func (b *postgresBackend) inLaterSchemaQuery() string {
 	return "\n  SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace\n" +
-		"  WHERE c.oid = pg_catalog.to_regclass(" + quoteLiteral(b.table.Quoted()) + ") AND nspname <> current_schema()"
+		"  WHERE c.oid = pg_catalog.to_regclass(" + store.QuoteLiteral(b.table.Quoted()) + ") AND nspname <> current_schema()"
 }
 
 // adoptableTableSQL returns an expression for the existing table that the migrations continue with, or NULL.
 func (b *postgresBackend) adoptableTableSQL() string {
-	name := quoteLiteral(b.table.Quoted())
+	name := store.QuoteLiteral(b.table.Quoted())
 	if b.schemaPerTenant && b.table.Schema == "" {
 		name = "pg_catalog.quote_ident(current_schema()) || '.' || " + name
 	}

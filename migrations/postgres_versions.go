@@ -3,6 +3,8 @@ package migrations
 import (
 	"fmt"
 	"strconv"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // CreateTable implements dialect.Querier. Unlike goose's own, its tstamp has a time zone, so that Status returns an
@@ -39,7 +41,7 @@ func (b *postgresBackend) insertVersionSQL(version, applied string) string {
 	return fmt.Sprintf(`INSERT INTO %[1]s (id, version_id, is_applied)
   SELECT setval(pg_get_serial_sequence(%[2]s, 'id'), (SELECT coalesce(max(id), 0) + 1 FROM %[1]s)), %[3]s, %[4]s
   WHERE NOT EXISTS (SELECT 1 FROM %[1]s WHERE version_id = %[3]s);
-`, name, quoteLiteral(name), version, applied)
+`, name, store.QuoteLiteral(name), version, applied)
 }
 
 // recordVersionSQL returns a statement that records a version as applied.

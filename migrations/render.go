@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"github.com/pressly/goose/v3"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // migration is an embedded file, rendered for one target.
@@ -107,7 +109,7 @@ func (t *target) renderTableName(match string) string {
 		table = t.table.Inbox()
 	}
 	if strings.HasPrefix(match, "'") {
-		return quoteLiteral(table.Quoted())
+		return store.QuoteLiteral(table.Quoted())
 	}
 	return t.quoteTable(table)
 }

@@ -152,5 +152,3 @@ func (t *target) quoteTable(table store.Table) string {
 	}
 	return t.backend.quoteIdent(table.Schema) + "." + t.backend.quoteIdent(table.Name)
 }
-
-func quoteLiteral(text string) string { return store.QuoteLiteral(text) }

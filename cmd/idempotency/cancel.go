@@ -18,8 +18,8 @@ var cancelHelp = `Stop pending messages of the inbox, for example after a bad de
 dead letters, with the reason "` + store.CancelReason + `". Nothing is deleted:
 "idempotency retry" releases them, and "idempotency discard" deletes them.
 
-A redelivery revives a cancelled message, and so does adding it again. Stop
-whatever sends the messages first.
+A redelivery revives a cancelled message, and so does adding it again. Repeat
+the command once you have stopped whatever sends the messages.
 
 A running attempt cannot be stopped, so the command lists those messages. If
 such an attempt fails, it is retried: run the command again to prevent that.

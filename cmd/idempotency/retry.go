@@ -185,7 +185,7 @@ func (r *retryCommand) planNotes(plan retryPlan) []string {
 		notes = append(notes, "This event has already been processed, so its handler will not run. A worker deletes a duplicate, "+
 			"and makes a different payload a dead letter again.")
 	}
-	if cancelled := plan.messages.Cancelled(); cancelled > 0 && plan.event == nil {
+	if cancelled := plan.messages.Cancelled; cancelled > 0 && plan.event == nil {
 		notes = append(notes, "This includes "+quantity(cancelled, "message")+" that an operator has cancelled. To omit those, select the others with --error.")
 	}
 	if plan.messages.Running > 0 {

@@ -98,26 +98,32 @@ func mayHaveLongID(text string) bool {
 	return false
 }
 
-// maxWords limits the time and memory that a long reason needs. Its remainder is one variable part.
-const maxWords = 100
+// wordsPerEnd limits the time and memory that a long reason needs. Its middle is masked, because a wrapped error ends with its cause.
+const wordsPerEnd = 50
 
 func (e Event) pattern() pattern {
 	id := e.Key.EventID
-	w := word{rest: e.Reason()}
-	if mayHaveLongID(w.rest) {
-		w.rest = longID.ReplaceAllString(w.rest, mask)
+	reason := e.Reason()
+	if mayHaveLongID(reason) {
+		reason = longID.ReplaceAllString(reason, mask)
 	}
 	if hasSeveralWords := strings.ContainsAny(id, " :/"); hasSeveralWords {
-		w.rest = strings.ReplaceAll(w.rest, id, mask)
+		reason = strings.ReplaceAll(reason, id, mask)
 	}
-	idIsDistinctive := len(id) > 1 && strings.ContainsFunc(id, unicode.IsLetter) // "503" could be a status code.
-	var p pattern
-	for words := 0; w.rest != ""; words++ {
-		if words == maxWords {
-			return append(p, part{text: w.rest, isVariable: true})
-		}
+	var words []word
+	for w := (word{rest: reason}); w.rest != ""; {
 		w = w.next()
-		p = append(p, part{text: w.gap}, part{text: w.text, isVariable: idIsDistinctive && w.text == id || w.isVariable()})
+		words = append(words, w)
+	}
+	if len(words) > 2*wordsPerEnd {
+		words = slices.Replace(words, wordsPerEnd, len(words)-wordsPerEnd, word{gap: " ", text: mask})
+	}
+
+	idIsDistinctive := len(id) > 1 && strings.ContainsFunc(id, unicode.IsLetter) // "503" could be a status code.
+	p := make(pattern, 0, 2*len(words))
+	for _, w := range words {
+		isOwnID := idIsDistinctive && w.text == id
+		p = append(p, part{text: w.gap}, part{text: w.text, isVariable: isOwnID || w.isVariable()})
 	}
 	return p
 }

@@ -76,7 +76,8 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 		return t.inbox.Retry(ctx, t.pool, batch, max(delay, 0))
 	}
 
-	err = b.run(ctx, concat(letters, only(counted, func(message Event) bool { return !message.hasAllAttempts })), retry)
+	notYetRetried := only(counted, func(message Event) bool { return !message.hasAllAttempts })
+	err = b.run(ctx, concat(letters, notYetRetried), retry)
 	return b.done, err
 }
 
@@ -117,7 +118,7 @@ func (t Triage) Cancel(ctx context.Context, selection Selection, options CancelO
 	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: options.Progress}
 	err := b.run(ctx, counted, func(messages []Event) (int64, error) {
 		batch := batchOf(messages)
-		if !selection.UsesError() {
+		if !selection.UsesError() { // Another failure must not let a message escape.
 			batch.FailedBy = farFuture
 		}
 		return t.inbox.Cancel(ctx, t.pool, batch)
@@ -181,7 +182,8 @@ func (b *batcher) run(ctx context.Context, sequence events, change func([]Event)
 		if !b.selection.matchesRest(event) {
 			continue
 		}
-		if isComplete := len(batch) == b.size || len(batch) > 0 && batch[0].Kind != event.Kind; isComplete {
+		isOtherKind := len(batch) > 0 && batch[0].Kind != event.Kind
+		if len(batch) == b.size || isOtherKind {
 			took, err := b.apply(batch, change)
 			if err == nil {
 				err = b.yieldWriteLock(ctx, took)

@@ -52,6 +52,9 @@ type Summary struct {
 	// Failing is the number of pending messages that have failed before.
 	Failing int64
 
+	// Cancelled is the number of messages that an operator has cancelled.
+	Cancelled int64
+
 	// RunningKeys has the keys of up to maxRunningKeys running messages.
 	RunningKeys []store.Key
 
@@ -67,16 +70,6 @@ type Summary struct {
 }
 
 const maxRunningKeys = 100
-
-// Cancelled returns the number of messages that an operator has cancelled.
-func (s Summary) Cancelled() int64 {
-	for _, group := range s.Groups {
-		if group.Reason == store.CancelReason {
-			return group.Count
-		}
-	}
-	return 0
-}
 
 // Group is the events of a [Summary] that have the same reason, apart from IDs.
 type Group struct {
@@ -197,6 +190,9 @@ func (s *summarizer) add(event Event) {
 	}
 	if event.State == Pending && !event.FailedAt.IsZero() {
 		s.Failing++
+	}
+	if event.Reason() == store.CancelReason {
+		s.Cancelled++
 	}
 	if event.IsRunning() && len(s.RunningKeys) < maxRunningKeys {
 		s.RunningKeys = append(s.RunningKeys, event.Key)

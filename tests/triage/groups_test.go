@@ -30,7 +30,7 @@ func TestOneCauseIsOneGroup(t *testing.T) {
 	const capitals = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 	for _, format := range []string{
 		"order {n}: connection refused",
-		"shipment {n}: the bank answered 503",
+		"shipment {n}: the bank returned 503",
 		`shipment "{n}": timeout`,
 		"no such customer {n}",
 		"ticket #{n} is closed, user_id={n}",
@@ -81,6 +81,8 @@ func TestDifferentCausesAreDifferentGroups(t *testing.T) {
 	wantApart("lookup sqs.us-east-1.amazonaws.com", "lookup email.us-east-1.amazonaws.com")
 	wantApart("dial tcp [::1]:27017", "dial tcp [::1]:11211")
 	wantApart("constraint orders_ibfk_1", "constraint users_ibfk_2")
+	longQuery := strings.Repeat("column, ", 200)
+	wantApart(longQuery+"(SQLSTATE 23505)", longQuery+"(SQLSTATE 40P01)")
 	wantApart("exit status 1", "exit status 2")
 	wantApart("dial tcp 10.0.0.1:5432: refused", "dial tcp 10.0.0.1:6379: refused")
 	wantApart("address_line1 is empty", "address_line2 is empty")

@@ -73,7 +73,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	c := &confirmation{Action: requested, Count: summary.Total(), Groups: p.newGroupList(summary)}
 	if requested == retryAction {
 		c.Expired = summary.Expired
-		c.Cancelled = summary.Cancelled()
+		c.Cancelled = summary.Cancelled
 		c.Duration = triage.Spread(c.Count, triage.DefaultRate).Round(time.Second)
 	}
 	switch {
