@@ -46,7 +46,7 @@ type Config struct {
 	// must be at least a millisecond. Waiting holds no connection. The default is 2 seconds, and a negative value
 	// disables waiting. A call inside an existing transaction ignores it.
 	//
-	// A claim can also block in the database, where it does hold a connection (see docs/databases.md):
+	// A claim can also block in the database, where it does hold a connection (see docs/reference/databases.md):
 	//   - On PostgreSQL, for example on a locked table. The limit is Wait or 5 seconds, whichever is longer. Inside an
 	//     existing transaction, it is your lock_timeout.
 	//   - On MySQL, regardless of Wait: for a few seconds in a batch or an existing transaction, and otherwise if two

@@ -19,7 +19,7 @@ import (
 // rejected.
 //
 // Every GORM statement that fc runs on db's pool joins the call's transaction, whichever handle it uses, unless
-// Config.ContextOnly is set: see docs/propagation.md. As with db.Transaction, the handle passed to fc inherits db's
+// Config.ContextOnly is set: see docs/reference/transactions.md. As with db.Transaction, the handle passed to fc inherits db's
 // conditions, scopes and settings.
 //
 // fc holds the key and a connection, so it should not wait for anything outside the database. If it returns an error,
@@ -39,10 +39,10 @@ import (
 // commits. A joined call ignores the configured wait, but the database can still block it, as MySQL may for a few
 // seconds. After an error, the call's writes are rolled back, and your transaction normally remains usable. Some
 // failures roll it back too, such as a lost connection, Config.HandlerTimeout, or a deadlock in [Lock] or on MySQL. See
-// docs/handlers.md#calls-inside-an-existing-transaction for all cases.
+// docs/reference/transactions.md#calls-inside-an-existing-transaction for all cases.
 //
 // On a cluster with several writable nodes, fc may run on more than one of them. One commits, and the other standalone
-// calls are rolled back and receive its response. See docs/databases.md.
+// calls are rolled back and receive its response. See docs/reference/databases.md.
 //
 // Do returns either a Result or an error, never both. Except with ErrOutcomeUnknown, an error means that nothing was
 // written. These errors are returned before any SQL runs:
@@ -131,7 +131,7 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 // a delivery holds the key, and a [DigestMismatchError] for a different payload. It does not call Config.Observe.
 //
 // Replay cannot detect an in-flight delivery in another process on SQLite, from inside your own transaction on MySQL, or
-// on PostgreSQL if its transaction is too long to lock all of its keys: see docs/databases.md#advisory-locks.
+// on PostgreSQL if its transaction is too long to lock all of its keys: see docs/reference/databases.md#advisory-locks.
 func Replay(db *gorm.DB, source, id string, body []byte, opts ...Option) (*Result, error) {
 	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {

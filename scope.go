@@ -94,7 +94,7 @@ func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {
 // same error.
 //
 // On SQLite and with small pools, lock order matters, and above READ COMMITTED the transaction's snapshot does too: see
-// docs/locks.md.
+// docs/existing-apps.md#locks.
 func Lock(ctx context.Context, mu sync.Locker) (unlock func()) {
 	return txscope.Lock(ctx, mu)
 }

@@ -99,7 +99,7 @@ type backlogJSON struct {
 	Sources       []sourceJSON `json:"sources"`
 }
 
-// sourceJSON has the names of the Prometheus metrics, which the recipe in docs/operations.md derives from it.
+// sourceJSON has the names of the Prometheus metrics, which the recipe in examples/metrics/README.md derives from it.
 type sourceJSON struct {
 	Source        string   `json:"source"`
 	Failures      *int64   `json:"unresolved_failures"`

@@ -34,7 +34,7 @@
 //
 // # Tenants
 //
-// If each tenant has a PostgreSQL schema, migrate each of them with [WithSchemaPerTenant]. See docs/tenants.md.
+// If each tenant has a PostgreSQL schema, migrate each of them with [WithSchemaPerTenant]. See docs/reference/tenants.md.
 //
 // # Concurrent runs
 //

@@ -34,17 +34,17 @@ func TestConformanceOnPartitions(t *testing.T) {
 	})
 }
 
-// partitioningScripts returns the two scripts that docs/operations.md gives for partitioning an existing table: the
+// partitioningScripts returns the two scripts that docs/reference/scale-out.md gives for partitioning an existing table: the
 // preparation, and the transaction that switches tables.
 func partitioningScripts(t *testing.T) (prepareSQL, switchSQL string) {
 	t.Helper()
-	text, err := os.ReadFile("../docs/operations.md")
+	text, err := os.ReadFile("../docs/reference/scale-out.md")
 	noError(t, err)
 	_, block, _ := strings.Cut(string(text), "```sql\n-- 1. Beforehand")
 	block, _, _ = strings.Cut(block, "```")
 	prepareSQL, switchSQL, found := strings.Cut(block, "-- 2. The switch")
 	if !found {
-		t.Fatal("docs/operations.md has no SQL block for partitioning a table")
+		t.Fatal("docs/reference/scale-out.md has no SQL block for partitioning a table")
 	}
 	return "--" + prepareSQL, "BEGIN; --" + strings.ReplaceAll(switchSQL, "app_service", "CURRENT_USER") + "COMMIT"
 }

@@ -20,7 +20,7 @@ import (
 
 func TestEventOrderRecipesMatchTheManual(t *testing.T) {
 	t.Parallel()
-	manual, err := os.ReadFile("../docs/handlers.md")
+	manual, err := os.ReadFile("../docs/reference/recipes.md")
 	requireNoError(t, err)
 	source, err := os.ReadFile("event_order_test.go")
 	requireNoError(t, err)
@@ -216,7 +216,7 @@ func everyOrder(states []Subscription) [][]Subscription {
 	return orders
 }
 
-// The rest of this file is a copy of the recipes in docs/handlers.md.
+// The rest of this file is a copy of the recipes in docs/reference/recipes.md.
 
 // EntityLock has one row for each entity. Create its table with your other tables.
 type EntityLock struct {

@@ -180,7 +180,7 @@ func TestSkipAmongManyCollectedErrorsIsAFailure(t *testing.T) {
 
 func TestDocumentedLoopKeepsTheNeighboursOfASkip(t *testing.T) {
 	t.Parallel()
-	manual, err := os.ReadFile("../docs/handlers.md")
+	manual, err := os.ReadFile("../docs/reference/transactions.md")
 	requireNoError(t, err)
 	source, err := os.ReadFile("skip_test.go")
 	requireNoError(t, err)

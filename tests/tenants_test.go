@@ -24,7 +24,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// These tests follow the recipes of docs/tenants.md.
+// These tests follow the recipes of docs/reference/tenants.md.
 
 var tenantNames = []string{"acme", "globex"}
 

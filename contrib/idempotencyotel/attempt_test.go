@@ -48,7 +48,7 @@ func linkToRequest(r *http.Request, event *webhook.Event) {
 
 func TestTraceRecipesMatchTheManual(t *testing.T) {
 	t.Parallel()
-	manual, err := os.ReadFile("../../docs/integrations.md")
+	manual, err := os.ReadFile("README.md")
 	noError(t, err)
 	source, err := os.ReadFile("attempt_test.go")
 	noError(t, err)

@@ -1,4 +1,4 @@
-# Alert rules for the gauges of idempotencyotel.ObserveTable, and for the textfile recipe in docs/operations.md.
+# Alert rules for the gauges of idempotencyotel.ObserveTable, and for the textfile recipe in README.md.
 #
 # "without (instance, pod)" makes one alert of the processes that observe the same database. If you observe several
 # databases, distinguish them with a label.
@@ -37,6 +37,7 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#a-service-was-down
 
       # The hour allows for the provider's own retries. Lower it for a provider that never retries.
+      # An API's clients may never retry a rejection: exclude their sources, as in {source!="http"}.
       - alert: IdempotencyUnresolvedFailures
         expr: max without (instance, pod) (idempotency_oldest_failure_seconds) > 60 * 60
         labels:

@@ -182,8 +182,8 @@ func TestEachRuleIsLoadedTestedAndDocumented(t *testing.T) {
 	if got := sortedMatches(`alert: (\w+)`, rules); !slices.Equal(got, want) {
 		t.Errorf("alerts.yml has the rules %q, but the tests fire %q", got, want)
 	}
-	if got := sortedMatches(`(?m)^\| (Idempotency\w+) \|`, readFile(t, "../../docs/operations.md")); !slices.Equal(got, want) {
-		t.Errorf("docs/operations.md lists the rules %q, want %q", got, want)
+	if got := sortedMatches(`(?m)^\| (Idempotency\w+) \|`, readFile(t, "README.md")); !slices.Equal(got, want) {
+		t.Errorf("README.md lists the rules %q, want %q", got, want)
 	}
 
 	links := sortedMatches(`runbook_url: '?https://github.com/gorm-idempotency/idempotency/blob/main/(docs/[^'\n]+)`, rules)
@@ -357,7 +357,7 @@ func buildCLI(t *testing.T) string {
 	return dir
 }
 
-// runRecipe runs the command in docs/operations.md, and returns the file that it writes for node_exporter.
+// runRecipe runs the command in README.md, and returns the file that it writes for node_exporter.
 func runRecipe(t *testing.T, cli, dsn string) string {
 	t.Helper()
 	command := recipeCommand(t, cli, dsn)
@@ -370,7 +370,7 @@ func runRecipe(t *testing.T, cli, dsn string) string {
 func recipeCommand(t *testing.T, cli, dsn string) *exec.Cmd {
 	t.Helper()
 	lookPath(t, "jq")
-	recipe := regexp.MustCompile("(?m)^\\(idempotency doctor [^`]*").FindString(readFile(t, "../../docs/operations.md"))
+	recipe := regexp.MustCompile("(?m)^\\(idempotency doctor [^`]*").FindString(readFile(t, "README.md"))
 	command := exec.Command("bash", "-eo", "pipefail", "-c", recipe)
 	command.Dir = t.TempDir()
 	command.Env = append(os.Environ(), "PATH="+cli+string(os.PathListSeparator)+os.Getenv("PATH"), "DATABASE_URL="+dsn)

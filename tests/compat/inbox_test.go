@@ -80,7 +80,7 @@ func processMessages(t *testing.T, db *gorm.DB, dsn string) {
 	requireQuery(t, connect(t, dsn), "true", fmt.Sprintf("SELECT count(*) = %[1]d AND count(DISTINCT event) = %[1]d FROM orders", events))
 }
 
-// The drivers are in the modes that docs/databases.md requires for transaction mode.
+// The drivers are in the modes that docs/reference/databases.md requires for transaction mode.
 func TestInboxBehindPgBouncer(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{pgxExec, libpqBinary} {

@@ -166,7 +166,7 @@ func deliverAndLookUp(t *testing.T, db *gorm.DB, event string) error {
 	return idempotency.CheckSchema(t.Context(), db)
 }
 
-// The modes that docs/databases.md recommends for PgBouncer pass the whole suite.
+// The modes that docs/reference/databases.md recommends for PgBouncer pass the whole suite.
 func TestPgBouncerConformance(t *testing.T) {
 	t.Parallel()
 	for _, d := range []pgDriver{pgxExec, pgxSimple, libpqBinary} {

@@ -67,7 +67,7 @@ func tenantSecret(ctx context.Context, gormDB *gorm.DB, id string) (string, erro
 
 func TestTenantRecipeMatchesTheManual(t *testing.T) {
 	t.Parallel()
-	manual, err := os.ReadFile("../../docs/tenants.md")
+	manual, err := os.ReadFile("../../docs/reference/tenants.md")
 	requireNoError(t, err)
 	source, err := os.ReadFile("tenant_secrets_test.go")
 	requireNoError(t, err)

@@ -194,7 +194,7 @@ func TestQueuedWriteFailsWhenTheTransactionEnds(t *testing.T) {
 	})
 }
 
-// recommended has the DSN parameters of docs/databases.md.
+// recommended has the DSN parameters of docs/reference/databases.md.
 var recommended = []backend{
 	{name: "cgo", dialector: sqliteFileBackends[0].dialector, dsn: fileDSN("_journal_mode=WAL&_synchronous=FULL&_txlock=immediate")},
 	{

@@ -25,7 +25,7 @@ func documentedScript(t *testing.T, page, text string) string {
 	return ""
 }
 
-const installationPage = "docs/installation.md"
+const installationPage = "docs/reference/recipes.md"
 
 var applicationImports = []string{"gorm.io/driver/postgres", "gorm.io/gorm"}
 

@@ -126,7 +126,7 @@ func requireOnlyExceptions(t *testing.T, broken []string) {
 		}
 	}
 	if len(broken) > 0 {
-		t.Errorf("%s\nIf a break is intentional, list it in exceptions.txt and add upgrade instructions to docs/upgrading.md.",
+		t.Errorf("%s\nIf a break is intentional, list it in exceptions.txt and add upgrade instructions to UPGRADING.md.",
 			strings.Join(broken, "\n"))
 	}
 }

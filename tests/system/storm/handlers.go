@@ -72,7 +72,7 @@ func runSteps(db *gorm.DB, steps []step) error {
 
 func throughTx(_, tx *gorm.DB, steps []step) error { return runSteps(tx, steps) }
 
-// writePatterns are the ways in which applications write; see docs/propagation.md. db is the application's handle.
+// writePatterns are the ways in which applications write; see docs/reference/transactions.md. db is the application's handle.
 var writePatterns = map[string]func(db, tx *gorm.DB, steps []step) error{
 	"tx":                     throughTx,
 	"batch":                  throughTx,
