@@ -35,20 +35,22 @@ type BatchResult struct {
 // continues with later events, unless you pass [WithStrictOrder]. In-flight events are retried after the others, until
 // the wait (Config.Wait) expires.
 //
-// If fc fails, its transaction is rolled back and each half of its events is retried separately, until the failing
-// events are isolated. A lock timeout on one event's row is handled the same way. fc must therefore accept any subset
-// of the events, and use [AfterCommit] for external side effects. If the first events all time out or need a missing
-// table, DoBatch tries a sample of the others and rolls it back. If the whole sample fails too, the rest of those 500
-// events fail without being tried.
+// If fc returns an error, its transaction is rolled back and fc is called again with fewer events, until the failing
+// ones are isolated. fc must therefore accept any subset of the events, and keep no state outside the database.
+// [ErrSkip] and [Permanent] apply only to the isolated events. A panic is not isolated: it rolls back and propagates.
+//
+// Config.HandlerTimeout limits each run of fc, so it isolates a slow event. The context's deadline ends the whole
+// batch.
 //
 // After a deadlock, a serialization failure or a lost connection, the transaction is retried before any later event,
-// for up to the duration of the wait. If it still fails, or the outcome of its commit is unknown, or the database is
-// unreachable or blocks the claim, the batch stops: all remaining events fail with a [Retryable] error. The exception is
-// an fc that loses its connection twice: its events are split in half as above, because a statement may exceed the
-// server's size limit.
+// for up to the duration of the wait. If the database keeps failing, a commit's outcome is unknown, or all events
+// appear to time out or need a missing table, remaining events can fail without being tried. Retry them later.
 //
-// Inside a transaction or another handler the call joins that transaction, as Do does, and ignores the wait. The
-// options are those of Do. The events have no responses: [Respond] fails with [ErrAlreadyResponded].
+// To make a batch atomic, call DoBatch inside a transaction, which it joins as Do does. Acknowledge the events only
+// after the commit, and retry all of them after a rollback.
+//
+// The options are those of Do, except [WithBefore]. The events have no responses: [Respond] fails with
+// [ErrAlreadyResponded].
 func DoBatch(db *gorm.DB, source string, events []Event, fc func(tx *gorm.DB, fresh []Event) error, opts ...Option) ([]BatchResult, error) {
 	b, err := newBatchRequest(db, source, events, fc, opts)
 	if err != nil {

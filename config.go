@@ -28,11 +28,11 @@ const (
 )
 
 // Config configures a [Plugin]. The zero value is ready to use. In each field, 0 selects the default, and a negative
-// value is rejected unless documented otherwise.
+// value is rejected unless documented otherwise. Durations need a unit: write 30 * time.Second, not 30.
 type Config struct {
-	// Table is the name of the table that stores the idempotency keys, as "table" or "schema.table". It is
-	// case-sensitive, and may contain letters, digits and underscores. The default is "idempotency_keys", resolved
-	// using the search path.
+	// Table is the name of the table that stores the idempotency keys, as "table" or "schema.table". It must match the
+	// name that the migrations use: see docs/reference/schema.md#custom-table-name. The default is "idempotency_keys",
+	// resolved using the search path.
 	Table string
 
 	// Retention is how long a key is kept after it is claimed (its TTL). It must be at least one second. Once a
@@ -42,17 +42,12 @@ type Config struct {
 	// that this plugin's Sweeper deletes. Raising it therefore protects stored keys; lowering it affects only new ones.
 	Retention time.Duration
 
-	// Wait is how long a duplicate waits for the delivery that holds its key before it fails with [ErrInFlight]. It
-	// must be at least a millisecond. Waiting holds no connection. The default is 2 seconds, and a negative value
-	// disables waiting. A call inside an existing transaction ignores it.
+	// Wait is how long a duplicate waits for the delivery that holds its key before it fails with [ErrInFlight]. Keep
+	// it shorter than the sender's timeout. The default is 2 seconds, the minimum is a millisecond, and a negative
+	// value disables waiting. A call inside an existing transaction ignores it.
 	//
-	// A claim can also block in the database, where it does hold a connection (see docs/reference/databases.md):
-	//   - On PostgreSQL, for example on a locked table. The limit is Wait or 5 seconds, whichever is longer. Inside an
-	//     existing transaction, it is your lock_timeout.
-	//   - On MySQL, regardless of Wait: for a few seconds in a batch or an existing transaction, and otherwise if two
-	//     claims arrive simultaneously or the isolation level is above READ COMMITTED.
-	//   - On SQLite, if the key is held by another process. The claim waits for the driver's busy_timeout, and is retried
-	//     until Wait has passed. It then fails with the [Transient] error "database is locked".
+	// Waiting holds no connection. But a claim can also block in the database, with a connection and for longer than
+	// Wait, as on a locked table or for SQLite's write lock. docs/reference/databases.md has those limits.
 	Wait time.Duration
 
 	// Digest determines how the payloads of an event's deliveries are compared. The default is [SHA256].
@@ -71,15 +66,19 @@ type Config struct {
 	// value selects 256 MiB, the most that can be stored; pgx's simple protocol sends at most 100 MB.
 	MaxResponseBytes int
 
-	// Observe, if not nil, is called with the outcome of each delivery after its transaction has ended. For a call
-	// inside an existing transaction, that transaction is still open. Observe runs on the calling goroutine, so it
-	// should be fast, and it must not call Do. A panic in it is logged and does not affect the result.
+	// Observe, if not nil, receives the outcome of each delivery, for logs and metrics. See [Observation] and [Kind].
+	//
+	// It runs after the delivery's transaction has ended and before the call returns, so it should be fast. For a call
+	// inside an existing transaction, that transaction is still open. Observe must not call Do. A panic in it is logged
+	// and does not affect the result.
 	Observe func(context.Context, Observation)
 
-	// Trace, if not nil, is called at the start of each call of Do, DoValue or DoBatch with valid arguments. It returns a
-	// context derived from ctx, such as one with a span, which the call uses for the handler, AfterCommit and Observe.
-	// end, if not nil, is called last with the delivery's error, even if the handler panics. A panic in either function
-	// is logged and does not affect the result. The module contrib/idempotencyotel implements it for OpenTelemetry.
+	// Trace, if not nil, starts a span for each call of Do, DoValue or DoBatch with valid arguments. The module
+	// contrib/idempotencyotel implements it for OpenTelemetry.
+	//
+	// It returns a context derived from ctx, which the call uses for the handler, AfterCommit and Observe. end, if not
+	// nil, is called last with the delivery's error, even if the handler panics. A panic in either function is logged
+	// and does not affect the result.
 	Trace func(ctx context.Context, call Call) (_ context.Context, end func(err error))
 
 	// Isolation is the isolation level of the transactions that deliveries begin. The default is READ COMMITTED, which
@@ -87,26 +86,37 @@ type Config struct {
 	// If the default lowers that level and a handler makes a locking read, one warning is logged. SQLite ignores it.
 	Isolation sql.IsolationLevel
 
-	// HandlerTimeout limits each run of a handler. It must be at least a millisecond. When it expires, the transaction
-	// is rolled back and its connection is freed, even if the handler is blocked. For a call inside an existing
-	// transaction, the whole transaction is rolled back. The call returns [ErrHandlerTimeout] once the handler has
-	// returned. The handler's context has this deadline, and is cancelled when the delivery ends. There is no limit by
-	// default.
+	// HandlerTimeout limits each run of a handler, including those of the inbox. There is no limit by default, and the
+	// minimum is a millisecond.
+	//
+	// When it expires, the whole transaction is rolled back, even if it is your own. That releases the key, the
+	// connection and any mutexes that [Lock] holds for the commit, even if the handler is blocked. The call returns
+	// [ErrHandlerTimeout] once the handler has returned.
+	//
+	// The handler's context has this deadline, and is cancelled when the delivery ends. Give background work
+	// [context.WithoutCancel].
 	HandlerTimeout time.Duration
 
 	// SlowHandlerThreshold is how long a handler may run before a warning is logged. It must be at least a millisecond.
 	// The default is 30 seconds, and a negative value disables the warning.
 	SlowHandlerThreshold time.Duration
 
-	// ContextOnly restricts a handler's transaction to statements that use its tx or its context. All others run
-	// outside, as they would without the plugin. By default, statements also join if they run on the handler's goroutine
-	// or on one that it started. The default is more forgiving: with ContextOnly, a write that uses neither survives a
-	// rollback, and a retry repeats it. A warning names the line of each such write on the handler's goroutine.
+	// ContextOnly restricts a handler's transaction to statements that use its tx or its context. By default,
+	// statements also join if they run on the handler's goroutine or on one that it started, which suits most
+	// applications.
+	//
+	// With ContextOnly, any other write survives a rollback, and a retry repeats it. A warning names the line of each
+	// such write on the handler's goroutine. Read docs/reference/transactions.md#contextonly before you set it.
 	ContextOnly bool
 
-	// StoreErrorText records the first 200 characters of a failed delivery's error, for the CLI and every web UI, including
-	// tickets.Handler. An error may quote the payload, so by default the failures table has only a description that cannot.
-	// The inbox always stores the text.
+	// StoreErrorText records the first 200 characters of a failed delivery's error in the failures table. The text may
+	// quote the payload, and is shown by the CLI and every web UI, including tickets.Handler.
+	//
+	// By default, the table has only a description: a database error's condition and object names, the text of a common
+	// error such as gorm.ErrRecordNotFound, or the error's Go type. A panic's value is never stored there.
+	//
+	// With either setting, an error that has a method Reason() string is recorded as the first 200 characters of its
+	// result. The setting does not apply to the inbox, which always stores the text.
 	StoreErrorText bool
 }
 

@@ -36,14 +36,25 @@ const (
 // and does not apply to each of its messages. See docs/queues.md.
 //
 //   - [Ack] for nil, and for [ErrSkip] unless it is joined with another error.
-//   - [DeadLetter] for an error from [Permanent], an invalid event ID, and the other errors that are not [Retryable].
-//   - [Pause] if the database is unavailable, or a statement failed with a deadlock or a lock timeout. Also for
-//     [ErrInFlight], [ErrOutcomeUnknown], [ErrPostponed], [context.Canceled], and the errors that need a migration or a
-//     deployment: [ErrSchema], [ErrNotRegistered], [ErrInvalidConfig], [ErrUnsupported] and an invalid source.
-//   - [Retry] for any other error, including [ErrHandlerTimeout], [ErrRefused] and the failure of an HTTP request.
+//   - [DeadLetter] for an error from [Permanent], an invalid event ID, [ErrDigestMismatch], and the other errors that
+//     are not [Retryable].
+//   - [Pause] if the database is unreachable, read-only or full, or rejects the login, and after a deadlock, a
+//     serialization failure or a lock timeout. Also for [ErrInFlight], [ErrOutcomeUnknown], [ErrPostponed] and
+//     [context.Canceled].
+//   - [Pause] for the errors that need a migration or a deployment: [ErrSchema], [ErrNotRegistered],
+//     [ErrInvalidConfig], [ErrUnsupported] and an invalid source. If you take the source from the message, check it
+//     with [ValidateKey].
+//   - [Retry] for any other error, including [ErrHandlerTimeout], [ErrRefused], and another service's failure in an
+//     HTTP request or in [WithBefore].
 //
-// An outage that begins while the handler runs can result in one Retry, if the handler's error does not identify the
-// database. Allow at least two attempts.
+// Wrap errors with %w, so that Decide can find the driver's error. Some errors are ambiguous:
+//   - An outage that begins while the handler runs can result in one Retry, so allow at least two attempts.
+//   - A handler's failure to connect to another service, except over HTTP, looks like a database outage: Pause.
+//   - A connection that is lost during a statement of 1 MiB or more results in Retry, because its size may be the
+//     cause.
+//   - If your own transaction cannot begin, an error that a statement could also return results in Retry:
+//     [context.DeadlineExceeded], driver.ErrBadConn, and MySQL's errors 1044 and 1049. A call that begins its own
+//     transaction pauses for these.
 func Decide(err error) Decision {
 	switch {
 	case err == nil:
@@ -188,8 +199,9 @@ func TransientError(ctx context.Context, err error) error {
 // responds with 422. The result has the text of err, and matches both err and [ErrPermanent] with [errors.Is].
 // Permanent(nil) is nil.
 //
-// The call removes the mark if its context has ended, if one of the handler's statements has failed transiently or timed
-// out, or if err is itself such a failure: the handler may have mistaken it for a problem with the event.
+// The call removes the mark if its context has ended, if one of the handler's statements has failed transiently or
+// timed out, or if err is itself such a failure: the handler may have mistaken it for a problem with the event. The
+// call cannot see the statements of a [WithBefore] function, so wrap their errors with %w there.
 func Permanent(err error) error {
 	if err == nil || errors.Is(err, ErrPermanent) {
 		return err

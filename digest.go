@@ -15,13 +15,18 @@ import (
 
 // Digest determines how the payloads of an event's deliveries are compared. If the sums of two deliveries differ, the
 // later one fails with [ErrDigestMismatch]. The zero Digest selects the default.
+//
+// Use [SHA256], [JSONDigest] or [FormDigest], or write your own.
+//
+// You can change a source's digest at any time: existing keys are still compared using the digest that they were
+// claimed with. If the old digest is your own, keep it in the [Config], under any source, until its keys have been
+// deleted. Otherwise their duplicates are replayed without a comparison, and one warning is logged.
 type Digest struct {
-	// Name identifies the function in stored rows, and is at most 1,024 bytes. After a source's digest changes,
-	// existing keys are still compared using the digest that they were claimed with. If you change the function, change
-	// its name.
+	// Name identifies the function in stored rows, and is at most 1,024 bytes. If you change the function, change its
+	// name.
 	Name string
 
-	// Sum hashes a payload. It must be deterministic, and must not retain or modify body.
+	// Sum hashes a payload. It must be deterministic and safe for concurrent use, and must not retain or modify body.
 	Sum func(body []byte) [32]byte
 }
 
@@ -116,7 +121,7 @@ func parsePointers(texts []string) ([]canonjson.Pointer, error) {
 const queryPrefix = "query+"
 
 // WithQuery returns a digest for HTTP requests, whose payload is the query, a newline and the body. The query must
-// match exactly, and the body is compared using d.
+// match exactly, and the body is compared using d. webhook.IdempotencyKey already compares the query.
 func (d Digest) WithQuery() Digest {
 	return Digest{Name: queryPrefix + d.Name, Sum: func(payload []byte) [sha256.Size]byte {
 		query, body, _ := bytes.Cut(payload, []byte("\n"))

@@ -18,51 +18,42 @@ import (
 // body is the payload as received, and may be nil. Only its digest is stored. A duplicate with a different payload is
 // rejected.
 //
-// Every GORM statement that fc runs on db's pool joins the call's transaction, whichever handle it uses, unless
-// Config.ContextOnly is set: see docs/reference/transactions.md. As with db.Transaction, the handle passed to fc inherits db's
-// conditions, scopes and settings.
+// If fc returns an error, Do rolls everything back and returns that error, and the next delivery runs fc again. A panic
+// propagates after the rollback. fc holds the key and a connection, so it should not wait for anything outside the
+// database.
 //
-// fc holds the key and a connection, so it should not wait for anything outside the database. If it returns an error,
-// Do rolls everything back and returns that error, and the next delivery runs fc again. A panic propagates after the
-// rollback.
+// While another delivery holds the key, the call waits for up to Config.Wait, or until its context ends. If that
+// delivery rolls back, a waiting call runs fc instead.
 //
-// The transaction commits after fc has returned, so use [Lock] for a mutex that protects rows, and [OnCommit] to
-// publish a job that needs them.
+// # Transactions
 //
-// If db uses a pool or a single connection, the call is standalone: it begins and ends its own transaction, at READ
-// COMMITTED unless Config.Isolation or [WithTxOptions] sets a level. While another delivery holds the key, the call
-// waits without holding a connection. The wait is limited by Config.Wait, SourceConfig.Wait or [WithWait], and by the
-// context's deadline. Config.Wait lists the exceptions for each database. When Do returns without an error, the writes
-// are durable.
+// Do normally begins its own transaction, and the writes are durable when it returns. By default, every GORM statement
+// that fc runs on db's pool joins that transaction, whichever handle it uses. As with db.Transaction, the handle passed
+// to fc inherits db's conditions, scopes and settings.
 //
-// Inside a transaction or another handler, the call is joined, and the Result is Provisional until that transaction
-// commits. A joined call ignores the configured wait, but the database can still block it, as MySQL may for a few
-// seconds. After an error, the call's writes are rolled back, and your transaction normally remains usable. Some
-// failures roll it back too, such as a lost connection, Config.HandlerTimeout, or a deadlock in [Lock] or on MySQL. See
-// docs/reference/transactions.md#calls-inside-an-existing-transaction for all cases.
+// Inside a transaction or another handler, the call joins that transaction, and the Result is Provisional until it
+// commits. After an error, your transaction normally remains usable. docs/reference/transactions.md has the exceptions.
 //
-// On a cluster with several writable nodes, fc may run on more than one of them. One commits, and the other standalone
-// calls are rolled back and receive its response. See docs/reference/databases.md.
+// On a cluster with several writable nodes, fc may run on more than one of them, but only one commits. See
+// docs/reference/scale-out.md.
+//
+// # Errors
 //
 // Do returns either a Result or an error, never both. Except with ErrOutcomeUnknown, an error means that nothing was
-// written. These errors are returned before any SQL runs:
-//   - [InvalidKeyError] for an invalid source or id, and [ConfigError] for an invalid option.
-//   - [ErrUnsupported] for a nil db or fc, a handle in dry-run mode, or WithTxOptions in a joined call.
-//   - [ErrNotRegistered], or the error that db already carries.
-//
-// The other errors are:
+// written. Besides the errors of fc, db, its context and the database, Do returns:
 //   - [ErrInFlight] if another delivery holds the key for longer than the wait.
 //   - [DigestMismatchError] if the payload differs from the one that claimed the key.
-//   - [RefusedError] if a statement of fc was rejected, regardless of what fc returned, or if Do is called inside a
-//     handler on another database.
-//   - [ErrReentrant] if an enclosing handler holds the same key.
-//   - [ErrSchema] if the table is missing or has the wrong schema.
-//   - [ErrUnsupported] for a call inside your own transaction on multi-primary Group Replication.
-//   - [ErrOutcomeUnknown] if it is unknown whether the commit succeeded. The event may have been processed.
+//   - [InvalidKeyError] for an invalid source or id.
+//   - [ErrOutcomeUnknown] if it is unknown whether the commit succeeded.
 //   - [ErrHandlerTimeout] if fc exceeds Config.HandlerTimeout.
-//   - A [Transient] error if fc was rolled back to break a deadlock between calls of [Lock].
-//   - A transient database error, such as a lock timeout, that fc ignored without retrying the statement.
-//   - An error from the context, from fc or from the database.
+//   - A [Transient] error that fc ignored without retrying the statement, or that broke a deadlock in [Lock].
+//
+// These errors need a change to the program or its setup:
+//   - [ErrNotRegistered], [ErrSchema], or a [ConfigError] for an invalid option.
+//   - [RefusedError] if a statement of fc was rejected, or if Do is called inside a handler on another database.
+//   - [ErrReentrant] if an enclosing handler holds the same key.
+//   - [ErrUnsupported] for a nil db or fc, a handle in dry-run mode, or a call inside your own transaction on
+//     multi-primary Group Replication.
 func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error, opts ...Option) (*Result, error) {
 	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {

@@ -18,6 +18,8 @@
 // and [DoBatch] processes queue messages in batches. Package webhook has HTTP endpoints and middleware, and package
 // inbox retries failed events in the background.
 //
+// The [manual] has a quick start and a guide to each task. Paths such as docs/handlers.md refer to its pages.
+//
 // # Setup
 //
 // Create the table of the [IdempotencyKey] model with the goose migrations in package migrations. Run a [Sweeper] to
@@ -27,28 +29,35 @@
 // # Rules for a handler
 //
 //  1. Use one connection pool, and register the plugin on it.
-//  2. Write through tx, or pass on the handler's context, tx.Statement.Context.
-//  3. Return database errors.
-//  4. Put anything that leaves the database in [OnCommit].
-//  5. If a mutex protects rows, lock it with [Lock].
+//  2. Write through tx, or pass its context, tx.Statement.Context, to your stores and goroutines.
+//  3. Return database errors. Otherwise the event can commit without the failed write.
+//  4. Keep external side effects out of the handler. Use the outbox in package inbox, or [OnCommit] if a crash may lose
+//     the work.
 //
-// For existing code, see docs/existing-apps.md.
+// If a mutex protects rows, lock it with [Lock], as described in docs/existing-apps.md.
 //
 // # Guarantee
 //
 // The database writes for an event (source, id) commit exactly once, regardless of duplicates, concurrent workers and
 // crashes. The guarantee does not cover the order of events, external side effects, or a duplicate that arrives after
-// its key has expired.
+// its key has been deleted.
 //
 // # Terminology
 //
-// A claim is the insert that reserves a key. The event is in flight until the claiming transaction, the holder, ends. A
-// replay returns the stored response to a duplicate. The digest is the payload hash that a duplicate must match.
-// Retention is how long a key is kept, and the retry horizon is how long a provider keeps retrying. A call is
-// standalone if it owns its transaction, and joined if it runs inside an existing one.
+//   - A source is a namespace for event IDs, such as a provider or a topic.
+//   - An idempotency key, or key, is a source and an event ID.
+//   - A delivery is one attempt to process an event. The handler is your function that processes it.
+//   - A claim is the insert that reserves a key.
+//   - An event is in flight from its claim until that transaction ends.
+//   - A replay returns the stored response to a duplicate.
+//   - A digest is the hash of the payload, which a duplicate must match.
+//   - The retention is how long a key is kept: its time to live (TTL).
+//   - A sweep is the cleanup that deletes expired keys.
 //
 // # Dependencies
 //
 // Apart from this module's internal packages, the package imports only GORM and the standard library. It imports no
 // database driver, and neither goose nor net/http.
+//
+// [manual]: https://github.com/gorm-idempotency/idempotency#documentation
 package idempotency

@@ -1,7 +1,9 @@
 package idempotency_test
 
 import (
+	"bytes"
 	"context"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -383,7 +385,29 @@ func ExampleJSONDigest() {
 	// rejected: different payload
 }
 
-// A consumer requeues a message after a retryable error, and drops it after a permanent one.
+// This digest ignores whitespace around the payload.
+func ExampleDigest() {
+	trimmed := idempotency.Digest{
+		Name: "trimmed-v1",
+		Sum:  func(body []byte) [32]byte { return sha256.Sum256(bytes.TrimSpace(body)) },
+	}
+	gormDB, done := openDBWith(idempotency.Config{Digest: trimmed})
+	defer done()
+	db := idempotency.Wrap(gormDB)
+
+	for _, payload := range []string{"tea", "tea\n"} {
+		result, err := db.Idempotent("shop", "evt_1", []byte(payload), func(tx *gorm.DB) error { return nil })
+		if err != nil {
+			panic(err)
+		}
+		fmt.Println("replayed:", result.Replayed)
+	}
+	// Output:
+	// replayed: false
+	// replayed: true
+}
+
+// This loop retries an event until it succeeds or fails permanently. To limit the attempts, use Decide instead.
 func ExampleRetryable() {
 	gormDB, done := openDB()
 	defer done()

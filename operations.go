@@ -12,10 +12,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-// Lookup returns the row of a key, including its response and claim time. Inside a transaction, it also sees that
-// transaction's own claims. Otherwise it uses a short transaction on db's own connection or pool, bypassing any
-// resolver plugin. Like any query, it sees the claims of other transactions if yours is at READ UNCOMMITTED on MySQL, or
-// with PRAGMA read_uncommitted on a shared SQLite cache.
+// Lookup returns the row of a key, including its response and claim time.
+//
+// Inside a transaction, it also sees that transaction's own claims. Otherwise it reads from db's own pool, bypassing
+// any resolver plugin. Like any query, it sees the claims of other transactions if yours is at READ UNCOMMITTED on
+// MySQL, or with PRAGMA read_uncommitted on a shared SQLite cache.
 //
 // It returns [ErrKeyNotFound] if the key does not exist or its claim has not committed, and the same errors as [Do] for
 // an invalid handle or key. It can also return [ErrSchema] or a database error.
@@ -95,7 +96,11 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 // CheckSchema validates the table using the database's catalog. If there is a problem, it returns an [ErrSchema] that
 // describes it and what to run to fix it. It reads no keys, so it is suitable for a readiness probe.
 //
-// On PostgreSQL it also checks that a role that may insert keys may execute the functions that deliveries need.
+// It also detects changes that could let an event be processed twice, such as a trigger or row-level security. On
+// PostgreSQL, it checks that a role that may insert keys may execute the functions that deliveries need.
+//
+// It accepts a table anywhere in the search path. If each tenant has a schema, use migrations.Validate with
+// WithSchemaPerTenant instead.
 func CheckSchema(ctx context.Context, db *gorm.DB) error {
 	_, keys, err := storeOf(db)
 	if err != nil {

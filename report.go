@@ -18,7 +18,8 @@ import (
 )
 
 // reporter reports the results of a finished request to Config.Observe and to the failures table. A failed delivery
-// leaves no key, so that table is its only trace: see docs/troubleshooting.md. Reporting never changes a result.
+// leaves no key, so that table is its only trace: see docs/reference/schema.md#the-failures-table. Reporting never
+// changes a result.
 type reporter struct {
 	*request
 

@@ -18,6 +18,9 @@ import (
 // WithoutScope returns a context whose statements run outside the handler's transaction. Use it for a failure log that
 // must survive a rollback, or for a goroutine that outlives the handler. It keeps the values, deadline and cancellation
 // of ctx. A handle that is already in a transaction stays in it.
+//
+// Such a statement needs a second connection, and hangs if it needs a row that the handler has locked. On SQLite, it
+// cannot write until the handler's transaction ends.
 func WithoutScope(ctx context.Context) context.Context {
 	return txscope.Detach(ctx)
 }
@@ -93,8 +96,8 @@ func enclosingCall(tx *gorm.DB) (*call, *sharedtx.Subtx, error) {
 // because the critical sections are nested, Lock unwinds the handler with a panic. The call recovers it, and returns the
 // same error.
 //
-// On SQLite and with small pools, lock order matters, and above READ COMMITTED the transaction's snapshot does too: see
-// docs/existing-apps.md#locks.
+// If code outside handlers also uses mu, or handlers run above READ COMMITTED, also lock mu before the delivery: see
+// docs/reference/transactions.md#locks.
 func Lock(ctx context.Context, mu sync.Locker) (unlock func()) {
 	return txscope.Lock(ctx, mu)
 }

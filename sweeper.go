@@ -41,6 +41,9 @@ type SweeperConfig struct {
 	MaxBatches int
 
 	// Pause is the delay between batches, which lets claims and vacuum make progress. The default is 200 ms.
+	//
+	// If sweeps cannot keep up, lower Pause instead of raising BatchSize: a claim has to wait if its key is in the
+	// batch that is being deleted.
 	Pause time.Duration
 
 	// Interval is how long Run waits once no backlog is left, with up to 5% of jitter in either direction. The default
@@ -48,12 +51,16 @@ type SweeperConfig struct {
 	Interval time.Duration
 }
 
-// Sweeper deletes expired keys in small transactions, using the database's clock. Every process of an application can
-// run one, and so can several applications that share a table. On PostgreSQL and SQLite only one of them deletes at a
-// time; on MySQL they skip each other's rows. A Sweeper is safe for concurrent use.
+// Sweeper deletes expired keys in small transactions. Create one with [NewSweeper], and start [Sweeper.Run] in a
+// goroutine, or call [Sweeper.Sweep] from a scheduled job.
 //
-// A key is deleted after the expiry time that it was claimed with. If this plugin's Config sets a longer retention
-// explicitly, the key is kept for that long.
+// Every process of an application can run one, and so can several applications that share a table. On PostgreSQL and
+// SQLite only one of them deletes at a time; on MySQL they skip each other's rows. A Sweeper is safe for concurrent
+// use.
+//
+// A key is deleted after the expiry time that it was claimed with, by the database's clock. If this plugin's Config
+// sets a longer retention explicitly, the key is kept for that long. A sweep also deletes resolved and expired
+// failures.
 //
 // Keys without an expiry time, such as those stored before the table had the column expires_at, are kept for this
 // plugin's retention. On PostgreSQL, a batch that has nothing more to delete backfills their expiry times.
@@ -165,10 +172,13 @@ func (c SweeperConfig) validate() error {
 	return nil
 }
 
-// Run sweeps immediately and then every Interval. It returns nil when ctx ends, and leaves no goroutine running. If a
-// sweep reaches MaxBatches with a backlog left, the next one starts after Pause. If it cannot get a lock, such as
-// SQLite's write lock, it is retried after a delay that doubles from Pause up to Interval. A sweep that fails is logged
-// and observed, and retried after a delay that doubles from a second up to Interval.
+// Run sweeps immediately and then every Interval, each time until no backlog is left. A sweep that fails is logged,
+// reported to Config.Observe, and retried with a backoff of up to Interval. One that cannot get a lock is retried too.
+//
+// Run returns nil when ctx ends, and leaves no goroutine running. Cancel ctx before you close the pool. On SQLite,
+// returning can take up to busy_timeout.
+//
+// Run usually resumes where it stopped, so it may delete a key that it once skipped up to an hour late.
 func (s *Sweeper) Run(ctx context.Context) error {
 	afterFailure := backoff{first: firstRetryDelay, limit: s.config.Interval}
 	afterBlock := backoff{first: s.config.Pause, limit: s.config.Interval}
@@ -238,8 +248,8 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 // A sweep skips keys that are locked, or protected by Config.Retention. On PostgreSQL it also skips keys that a foreign
 // key references; on MySQL and SQLite, such a foreign key fails the sweep unless it has an ON DELETE action.
 //
-// Each call resumes where the previous one stopped, or restarts from the beginning if that one caught up.
-// [Sweeper.Run] usually resumes, and revisits skipped keys about once an hour, or more often when it has just started.
+// Each call resumes where the previous one stopped, or restarts from the beginning if that one caught up. During a long
+// MySQL backup, prefer [Sweeper.Run]: a restart reads the index entries of all keys deleted since the backup began.
 //
 // Sweep returns [ErrSchema], before deleting anything, if the table is not an idempotency key table. It also returns
 // context and database errors.

@@ -78,7 +78,7 @@ type SourceBacklog struct {
 }
 
 // Stalled reports whether a message has waited for a worker for more than five minutes. That is the finding
-// "stalled-inbox".
+// "stalled-inbox". It is expected if a scheduled job calls the inbox's RunOnce less often than that.
 func (s SourceBacklog) Stalled() bool { return triage.SourceBacklog(s).Stalled() }
 
 func newBacklog(counted triage.Backlog) Backlog {

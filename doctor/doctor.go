@@ -2,7 +2,27 @@
 // counts the events that have not been processed. It covers only problems that are specific to this library. Use your
 // database monitoring for dead rows and index sizes.
 //
-// It imports the root package and GORM, and no database driver.
+// Call [Inspect] from a periodic job. Do not use its findings as a readiness probe, because most of them do not stop
+// deliveries: use [idempotency.CheckSchema].
+//
+// # Checks
+//
+// docs/operations.md#findings explains each check. Which of them run depends on the database:
+//   - All databases: schema, overdue-keys, missing-index and failures-index. After a schema finding, the other checks
+//     of the keys do not run.
+//   - With an inbox table: dead-letters, failing-messages, stalled-inbox, inbox-schema and inbox-index.
+//   - PostgreSQL: deleted-early, long-holder, privileges and, if no index is missing, incomplete-claims.
+//   - Citus: also undistributed and inbox-distribution.
+//   - MySQL and MariaDB: no-transactions, not-durable and replica.
+//   - Group Replication: also multi-primary and outside-group.
+//
+// The checks see only what their own role may see. For long-holder, connect to the primary, as the application's role
+// or one with pg_read_all_stats. deleted-early detects only the loss of the oldest tenth of the table or more, and only
+// until the next ANALYZE.
+//
+// # Dependencies
+//
+// The package imports the root package and GORM, and no database driver.
 package doctor
 
 import (
@@ -67,16 +87,12 @@ type Report struct {
 	Backlog Backlog `json:"backlog"`
 }
 
-// Inspect checks the health of the idempotency_keys table, using the retention settings of the plugin that is
-// registered on db. It is read-only.
+// Inspect checks the health of the idempotency_keys table and the inbox, using the retention settings of the plugin
+// that is registered on db. It is read-only, and cheap enough to run every minute with any number of keys.
 //
-// It is cheap enough to run every minute with any number of keys. On PostgreSQL it reads the system catalogs, the index
-// of incomplete claims, and about 256 randomly chosen pages of the table. Before it reports that keys were deleted
-// early, it confirms this on 16,384 pages. Each statement waits at most 500 ms for a lock, and runs for at most 5 s.
-//
-// On MySQL and SQLite it counts up to 100,000 keys, and estimates Keys for a larger table. It also reads any expired
-// keys that a longer retention protects. Only ctx limits its duration. The checks "deleted-early", "long-holder" and
-// "incomplete-claims" are not available on these databases.
+// On PostgreSQL it samples the keys. Each statement waits at most 500 ms for a lock, and runs for at most 5 s. On MySQL
+// and SQLite it counts up to 100,000 keys, and reads any expired keys that a longer retention protects. There, only ctx
+// limits its duration.
 //
 // For [Report.Backlog] it also counts all failures, and up to about 100,000 messages of the inbox. On Citus it reads all messages.
 // If it cannot read one of those two tables before the deadline of ctx, it reports [TableUnreadable], and does not fail.

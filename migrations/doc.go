@@ -38,10 +38,8 @@
 //
 // # Concurrent runs
 //
-// Every replica of a service may call [Up] when it starts. Each migration is one transaction that first takes a
-// transaction-level advisory lock, so concurrent runs are serialized and later runs are no-ops. There is no
-// session-level lock that a crash, or a pooler such as PgBouncer in transaction mode, could leave held. One connection
-// is enough. MySQL and SQLite serialize the statements themselves.
+// Every replica of a service may call [Up] when it starts. Concurrent runs are serialized, and later runs are no-ops.
+// They take no session-level lock that a crash, or a pooler such as PgBouncer in transaction mode, could leave held.
 //
 // # Dependencies
 //

@@ -10,10 +10,13 @@ import (
 	"github.com/pressly/goose/v3"
 )
 
-// Up applies every migration that is not recorded as applied, each in its own transaction. It then checks the table like
-// [Validate], except that it accepts triggers: they may be harmless, and a service that migrates at startup must be able
-// to start. If there is nothing to apply, Up only reads, so the role needs no CREATE privilege. It accepts a table that
-// AutoMigrate created, or that a later version of the library migrated.
+// Up detects the database, applies the pending migrations, and validates the table. Call it at startup, or in a job
+// that runs before your service starts. db must connect to the primary server, and the schema must exist. One
+// connection is enough, and db stays open.
+//
+// If there is nothing to apply, Up only reads, so the role needs no CREATE privilege. It accepts a table that
+// AutoMigrate created, or that a later version of the library migrated. Unlike [Validate], it also accepts triggers,
+// which may be harmless.
 //
 // Deliveries continue while a table in use is migrated. On a large table, the new index is built last, outside a
 // transaction, which takes about a minute for ten million keys. If that step fails, or ctx ends during it, Up still
@@ -23,9 +26,8 @@ import (
 // other tenants share: see [WithSchemaPerTenant]. On MySQL, the role may lack the privilege to create the failures table,
 // which is optional.
 //
-// Several processes may call Up concurrently; see the package documentation. It waits for the others for as long as ctx
-// and the role's lock_timeout and statement_timeout allow. db must connect to the primary server, and the schema must
-// exist. One connection is enough, and db stays open.
+// Several processes may call Up concurrently. It waits for the others for as long as ctx and the role's lock_timeout
+// and statement_timeout allow.
 //
 // If a migration fails, it is rolled back, earlier ones stay applied, and the next Up resumes with it. MySQL cannot roll
 // back CREATE TABLE, so the next Up may find that table and adopt it. If ctx has ended, the error wraps ctx.Err(). An
@@ -132,9 +134,11 @@ func (t *target) checkMigrated(ctx context.Context, db *sql.DB) error {
 	return nil
 }
 
-// Down rolls back the newest applied migration, like goose's down command. It does nothing if none is recorded as
-// applied. Rolling back the first migration drops the table with all its keys, so an event that is redelivered afterwards
-// is reprocessed. PostgreSQL's migration 3 only completes migration 2, so Down rolls them back together.
+// Down rolls back the newest applied migration, if there is one. It is meant for development.
+//
+// On a fully migrated database, the first call drops the failures table. The second drops the table with all its keys,
+// so an event that is redelivered afterwards is reprocessed. PostgreSQL's migration 3 only completes migration 2, so
+// Down rolls them back together.
 //
 // With [WithInbox], the inbox's migration counts as the newest. Rolling it back drops the inbox table, and fails while
 // that has a pending message or a dead letter.

@@ -68,9 +68,9 @@ func WithVersionTable(name string) Option {
 	return func(o *options) { o.versionTable = name }
 }
 
-// WithPartitions makes [Up] create the table with n hash partitions on (source, event_id). Their names are the table's
-// name followed by "_p0", "_p1" and so on, and each has its own indexes and fill factor. A key always maps to the same
-// partition, so it is as unique as in an ordinary table, and nothing else changes for the application.
+// WithPartitions creates the table with n hash partitions on (source, event_id), on PostgreSQL. Use it if VACUUM cannot
+// keep up with one table. Keys stay unique, and nothing changes for the application. The partitions have the table's
+// name followed by "_p0", "_p1" and so on.
 //
 // n is from 2 to 256, or 0 (the default) for an ordinary table. A power of two is easier to grow later. Going from 16 to
 // 32 partitions splits each partition into two, whereas going from 16 to 20 moves nearly every row.
@@ -89,8 +89,7 @@ func WithPartitions(n int) Option {
 // The inbox's migrations are numbered from 1001. They have their own version table, whose name is that of
 // [WithVersionTable] followed by "_inbox", so a call without this option ignores the inbox entirely.
 //
-// With the option, [Validate] and [Warnings] also check the inbox table, and [Down] rolls it back first. Rolling back
-// fails while the table has a pending message or a dead letter.
+// With the option, [Validate] and [Warnings] also check the inbox table, and [Down] rolls it back first.
 func WithInbox() Option {
 	return func(o *options) { o.inbox = true }
 }
