@@ -15,7 +15,8 @@ import (
 // maxRequests limits the database requests of one delivery. More indicate a loop, or would make the test too slow.
 const maxRequests = 200
 
-// CrashPoints tests that a handler processes an event exactly once, wherever its database connection breaks.
+// CrashPoints tests that a handler processes an event exactly once, wherever its database connection breaks. Unlike in
+// a real crash, the process keeps its memory.
 //
 // It breaks the connection twice for each database request of a delivery: before the server receives the request, and
 // after the server has executed it, so that the reply is lost. This includes a COMMIT with an unknown outcome. Each

@@ -27,7 +27,13 @@ import (
 type Deliver func(ctx context.Context, gormDB *gorm.DB, event int) (response any, err error)
 
 // Serve adapts an http.Handler to a [Deliver]. For each delivery, handler builds the http.Handler on the given handle,
-// and request builds the event's request.
+// and request builds the event's request:
+//
+//	deliver := gormtest.Serve(
+//		func(gormDB *gorm.DB) http.Handler { return webhook.Handler(gormDB, webhook.GitHub("secret"), handle) },
+//		func(event int) *http.Request { return gormtest.GitHub(event).Request("secret") },
+//	)
+//	gormtest.Hammer(t, gormDB, deliver)
 //
 // The retryable statuses 5xx, 409, 425 and 429 become errors. Any other status is compared as a response, together with
 // the body and all headers except Date and Idempotent-Replayed.

@@ -19,14 +19,33 @@ import (
 //	mock.ExpectExec(`INSERT INTO "orders"`).WillReturnResult(sqlmock.NewResult(0, 1)) // your handler's SQL
 //	claim.Answers(200, order).Commits()
 //
-// The statements are in the dialect of the handle that was opened on the mock: PostgreSQL, MySQL or SQLite. For MySQL
-// and SQLite, give the dialector the *sql.DB from sqlmock.New, and register the plugin before you expect an outcome. On
-// MySQL, calls must use the default isolation level.
+// [ExpectedClaim] has the other outcomes, and [ExpectedAnswer.FailsToCommit] a failed commit. For other calls, see
+// [Expectations.Batch], [Expectations.Add] and [Expectations.InTransaction].
 //
-// The mock's matcher may be sqlmock.QueryMatcherRegexp, its default, or one that compares text. An unexpected statement
-// makes the call under test return an error: check that error, and ExpectationsWereMet. [NewMock] does the latter.
+// # Your own mock
 //
-// A mock has no conflicts, isolation or rollback, so it cannot detect a race. Use a real database for that: see [Open].
+// Expect accepts a mock from [NewMock], or one from sqlmock.New with either query matcher. For the latter:
+//
+//  1. Pass the mock's *sql.DB to the dialector, without wrapping its driver. For SQLite, first expect "select
+//     sqlite_version()". For MySQL, expect "SELECT VERSION()" or set SkipInitializeWithVersion.
+//  2. Register the plugin before you expect an outcome, so that Expect can detect the dialect. If you set Config.Table,
+//     use [Expectations.WithTable].
+//  3. Run your code, and check its error and ExpectationsWereMet. Use errors.Is for an expected error, because an
+//     unexpected statement also causes an error and a rollback.
+//
+// # Limitations
+//
+//   - A mock has no conflicts, isolation or rollback, so it cannot detect a race. Use [Open] for that.
+//   - A write on a handle other than tx is preceded by a savepoint: mock.ExpectExec("SAVEPOINT idempotency_1").
+//   - A failed delivery needs no expectation for the failures table. On PostgreSQL the mock still receives that INSERT,
+//     so make the next expectation more specific than mock.ExpectExec("INSERT").
+//   - On MySQL, calls must use the default isolation level.
+//
+// On MySQL and SQLite, the plugin checks that the transaction is still open after a statement fails. Expect covers this
+// for the handler's last statement. After an earlier one, expect the check yourself with ExpectExec:
+//
+//   - MySQL: "SAVEPOINT idempotency_alive", then "RELEASE SAVEPOINT idempotency_alive".
+//   - SQLite: "BEGIN", which returns the error "cannot start a transaction within a transaction".
 func Expect(mock sqlmock.Sqlmock) Expectations {
 	e := Expectations{mock: mock}
 	if m, ok := mock.(*Mock); ok {

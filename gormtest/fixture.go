@@ -24,7 +24,8 @@ type Fixture struct {
 	Body   []byte
 }
 
-// Request returns the delivery as a request for an http.Handler, signed with secret.
+// Request returns the delivery as a request for an http.Handler, signed with secret. An http.Client cannot send it. Its
+// path is "/": to test a router, change the path to your route.
 func (f Fixture) Request(secret string) *http.Request {
 	r := httptest.NewRequest(http.MethodPost, "/", bytes.NewReader(f.Body))
 	r.Header = f.Header.Clone()
@@ -44,7 +45,12 @@ func Stripe(event, attempt int) Fixture {
 }
 
 // GitHub returns the event for an opened issue. Its ID is only in the X-GitHub-Delivery header, and is the same for
-// each redelivery. There is no X-GitHub-Hook-ID header, so EventID is the whole ID that webhook.GitHub uses.
+// each redelivery.
+//
+// There is no X-GitHub-Hook-ID header, so the ID and ProviderID of the webhook.Event are equal, unlike in production.
+// Add the header to check that your handler uses the right one:
+//
+//	fixture.Header.Set("X-GitHub-Hook-ID", "42") // Event.ID is now fixture.EventID + " 42"
 func GitHub(event int) Fixture {
 	id := fmt.Sprintf("72d3162e-cc78-11e3-81ab-%012x", event)
 	header := jsonHeader()

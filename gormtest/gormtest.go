@@ -29,9 +29,20 @@
 //   - [Record] detects writes outside the handler's transaction, and HTTP calls during it.
 //   - [RequireSingleConn] detects the use of a second connection during a transaction.
 //
-// On PostgreSQL they need a handle that uses pgx, the default driver of gorm.io/driver/postgres. They open their own
-// connections with the handle's configuration, but without its pool options, its Tracer, or pipelining. On SQLite,
-// MySQL and MariaDB they borrow the handle's connections, and start no server.
+// They cannot see writes to a queue, a cache or a file. On PostgreSQL they need a handle that uses pgx, the default
+// driver of gorm.io/driver/postgres. They open their own connections with the handle's configuration, but without its
+// pool options, its Tracer, or pipelining.
+//
+// # SQLite and MySQL
+//
+// The assertions and these tests also accept your own handle on SQLite 3.37 or later, MySQL or MariaDB, and then start
+// no server. Register the plugin and run the migrations first.
+//
+//   - SQLite has one writer, so handlers do not race, and a write outside the handler's transaction fails.
+//   - An in-memory SQLite database has one connection. A read or write outside the handler's transaction blocks until
+//     the timeout of [WithTimeout].
+//   - A crash is simulated with a rollback, after which the code under test cannot use its connection.
+//   - Changes to SQLite's virtual tables, and MyISAM writes that survive a rollback, are not detected.
 //
 // # The PostgreSQL server
 //
@@ -85,8 +96,14 @@ func DSN(t testing.TB) string {
 	return template.DSN(name)
 }
 
-// Open creates a database like [DSN] and returns a handle on it, with the plugin registered in its default
-// configuration. The handle is closed when the test ends. GORM's warnings and errors go to the test's log.
+// Open returns a handle on a new, migrated PostgreSQL database, with the plugin registered in its default
+// configuration. The database is dropped when the test ends. GORM's warnings and errors go to the test's log. For your
+// own GORM settings, open [DSN] yourself.
+//
+// To run your own goose directory on the database, first drop the library's tables. The file from "idempotency migrate
+// export --new" fails if they exist:
+//
+//	err := gormDB.Migrator().DropTable("idempotency_keys", "idempotency_keys_failures")
 func Open(t testing.TB) *gorm.DB {
 	t.Helper()
 	return OpenWithConfig(t, idempotency.Config{})

@@ -15,11 +15,12 @@ import (
 //     idempotency key.
 //  3. It delivers each event once more. Nothing may change, and the response must be the one from step 2.
 //
-// db must have the plugin and the application's tables, in a database that only this call uses. Create it with [Open]
-// or [DSN], or pass your own SQLite or MySQL handle. To log changed rows, Hammer needs the privileges to create
-// triggers and a schema or table. It drops them afterwards, but keeps the events' rows and keys.
+// db must have the plugin and the application's tables, in a database that only this call uses, such as one from
+// [Open]. Seed the data that all events need, such as stock for 20 orders. To log changed rows, Hammer needs the
+// privileges to create triggers and a schema or table. It drops them afterwards, but keeps the events' rows and keys.
 //
-// The test also fails if no event changes a row or stores a response with Respond, unless [WithoutRows] is set.
+// The test also fails if no event changes a row or stores a response with Respond, unless [WithoutRows] is set. If a
+// table or a response header should change on every delivery, pass it to [WithExempt].
 //
 // If all deliveries of an event in step 2 return an error, Hammer retries it once. The test fails if a delivery panics,
 // exits its goroutine, exceeds the timeout (see [WithTimeout]), or leaves goroutines running.

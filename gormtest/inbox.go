@@ -13,6 +13,9 @@ import (
 
 // MigrateInbox creates the table of package inbox, which [Open] and [DSN] do not. db may be any handle with the plugin,
 // on any supported database. Missing tables for the keys are created too.
+//
+// Call it before [Hammer] or [CrashPoints], which treat Inbox.Add like any other write. To test a webhook's handler
+// with them, pass it to webhook.Handler: the inbox's endpoint stores every delivery, and claims no key itself.
 func MigrateInbox(t testing.TB, db *gorm.DB) {
 	t.Helper()
 	if err := migrate(db, migrations.WithInbox()); err != nil {
@@ -24,6 +27,11 @@ func MigrateInbox(t testing.TB, db *gorm.DB) {
 // specify the outcome:
 //
 //	gormtest.Expect(mock).Add("receipts", "evt_1").WithBody(receipt).Succeeds()
+//
+// For a call in a handler, use [ExpectedHandler.Add]. For one in your own transaction, first call
+// [Expectations.InTransaction]. Workers cannot be mocked: call your handler directly, or use a real database.
+//
+// On MySQL, expect "SELECT @@max_allowed_packet" yourself before a message of about 1 MiB or more.
 func (e Expectations) Add(source, id string) ExpectedAdd {
 	return ExpectedAdd{call: call{handle: e, source: source, eventID: id}}
 }

@@ -35,6 +35,9 @@ func (m conciseMock) ExpectationsWereMet() error { return m.mismatches.unmet() }
 // is registered, and calls do not wait for a key that is in flight. Expectations are matched in order, and one that is
 // unmet when the test ends fails it, with one line that says what the mock received instead.
 //
+// In that line, "the completion" is the statement that stores the response. If the mock got the completion but wants
+// COMMIT, add [ExpectedHandler.Answers].
+//
 // For MySQL or SQLite, use [NewMockWith]. For other settings, create the mock with sqlmock.New and pass it to [Expect].
 func NewMock(t testing.TB) (*gorm.DB, *Mock) {
 	t.Helper()
@@ -49,8 +52,9 @@ func NewMock(t testing.TB) (*gorm.DB, *Mock) {
 //		return mysql.New(mysql.Config{Conn: conn})
 //	})
 //
-// If the dialector queries the server's version, the mock reports MySQL 8.4, or SQLite 3.45, which supports RETURNING.
-// For MariaDB, set mysql.Config.ServerVersion to a version such as "11.4.0-MariaDB".
+// If the dialector queries the server's version, the mock reports MySQL 8.4 or SQLite 3.45. For MariaDB, set
+// mysql.Config.ServerVersion to a version such as "11.4.0-MariaDB". Except on MySQL, an INSERT with a generated ID has
+// a RETURNING clause: expect it with ExpectQuery instead of ExpectExec.
 func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector) (*gorm.DB, *Mock) {
 	t.Helper()
 	pool, mock, err := newMockPool()

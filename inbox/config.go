@@ -14,17 +14,26 @@ import (
 // Config configures an [Inbox]. The zero value is ready to use. In each field, 0 selects the default, and a negative value
 // is rejected.
 type Config struct {
-	// Workers is the number of messages that [Inbox.Run] processes concurrently, at most 10,000. Each can use a connection
-	// of the pool, so keep it below the pool's size. A single worker starts the messages of a source oldest first.
+	// Workers is the number of messages that [Inbox.Run] processes concurrently, at most 10,000. Each can use a
+	// connection of the pool, so keep it below the pool's size.
 	//
-	// By default, Handle and Webhook have 4 workers. HandleExternal, whose calls hold no connection, has 16 more, of which
-	// one source gets at most 4. On SQLite, Handle and Webhook have one worker, and an external source gets one.
+	// By default, Handle and Webhook have 4 workers. HandleExternal, whose calls hold no connection, has 16 more, of
+	// which one source gets at most 4. On SQLite, Handle and Webhook have one worker, and an external source gets one.
 	//
-	// A free worker goes to the source with the fewest running attempts. The last one is kept for a source that has none.
-	// If Workers is 2 or more, external calls leave a quarter of them, or at least one, to any other handlers.
+	// If you set Workers, it is the total for both kinds, with no limit per source. External calls leave a quarter of
+	// them, or at least one, to the other kind. Use at least 3 if you have both kinds and several services. A single
+	// worker isolates nothing, and starts the messages of a source oldest first.
+	//
+	// The last free worker is kept for a source that has no running attempt, so one slow source does not stop another.
+	// Several slow sources together can occupy all workers of their kind, each for up to Timeout.
 	Workers int
 
-	// MaxAttempts is the number of attempts after which a message becomes a dead letter. The default is 25.
+	// MaxAttempts is the number of attempts after which a message becomes a dead letter. The default is 25. Use at
+	// least 2, because a crash uses up one attempt of every message that was running.
+	//
+	// Every failure counts, unless another delivery holds the key, or the inbox's own database fails transiently, as
+	// after a deadlock or a restart. A message gets at most 25 of these free attempts, so it is never retried forever.
+	// No attempt starts while the database is down.
 	MaxAttempts int
 
 	// Backoff returns the delay after a failed attempt, the first of which is 1. [New] calls it to find the longest delay,
@@ -32,22 +41,29 @@ type Config struct {
 	// about two and a half days.
 	Backoff func(attempt int) time.Duration
 
-	// Timeout limits an attempt, and is the deadline of the handler's context. If a process is killed, its messages are
-	// retried 1.25 to 1.5 times Timeout after their attempts began. It is from a millisecond to a day. The default is a
-	// minute.
+	// Timeout limits an attempt, and is the deadline of the handler's context. It is from a millisecond to a day. The
+	// default is a minute. The plugin's HandlerTimeout also applies, except to an external call.
+	//
+	// A handler that ignores its context is rolled back, and its worker moves on, but its goroutine runs until it
+	// returns. If an external call succeeds up to 10 seconds late, its result is still recorded. If a process is
+	// killed, its messages are retried 1.25 to 1.5 times Timeout after their attempts began.
 	Timeout time.Duration
 
 	// PollInterval is how often idle workers look for retries that are due, and for messages from other processes. It must
 	// be at least a millisecond. The default is a second.
 	PollInterval time.Duration
 
-	// ShutdownTimeout is how long handlers may continue after the context of [Inbox.Run] has ended. Their contexts are then
-	// cancelled, and their messages are due immediately, without using up an attempt. Set it a few seconds below the time
-	// after which your platform kills a process. It is from a millisecond to a day. By default, only Timeout limits them.
+	// ShutdownTimeout is how long handlers may continue after the context of [Inbox.Run] has ended. Their contexts are
+	// then cancelled, and their messages are due immediately, without using up an attempt. It is from a millisecond to
+	// a day. By default, only Timeout limits them.
+	//
+	// Set it a few seconds below the time after which your platform kills a process. Run needs a second more if a
+	// handler ignores its context or is recording the result of a call, and longer if the database does not respond.
 	ShutdownTimeout time.Duration
 
-	// LogErrors adds the first line of a handler's error to the log of a failed attempt. Leave it off if your errors may quote
-	// data that must not be logged. The error is stored with the message in either case.
+	// LogErrors adds the first line of a handler's error, up to 500 characters, to the log of a failed attempt. Leave
+	// it off if your errors may quote data that must not be logged. The error is stored with the message in either
+	// case.
 	LogErrors bool
 }
 

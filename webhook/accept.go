@@ -22,13 +22,11 @@ import (
 // with 200 once store has returned nil. store must save the event durably, for example in a job queue, whose worker then
 // calls [Process]. Package inbox does both.
 //
-// Accept claims no key, so store also receives duplicates, and each gets the response header Idempotent-Queued: true. It
-// rejects an event whose ID is not a valid key.
+// Accept claims no key, so store also receives duplicates, and each gets the response header Idempotent-Queued: true.
+// Do not claim the event's key in store: a failed job would look processed, and a redelivery could not recover it.
 //
-// The event has no secrets with common names, such as Authorization, X-Gitlab-Token or a signature. Such headers are
-// removed, and such query parameters and path wildcards lose their values. docs/inbox.md lists the names, and
-// Sender.BeforeStore handles others. A warning names each such parameter or wildcard once, unless BeforeStore has restored
-// its value. The event can be stored with encoding/json.
+// The event can be stored with encoding/json. Its ID is a valid key, and secrets with common names, such as
+// Authorization, are removed from its headers and URL: see [Sender.BeforeStore].
 //
 // The context of store has the request's values, and ends after 30 seconds, whether or not the provider is still waiting.
 // Until then, store is retried after a transient database failure. If it fails, the response is 500, except 200 for
@@ -187,6 +185,7 @@ func (s Sender) storableEvent(r *http.Request, event Event) (Event, error) {
 
 // secretNames matches the names of headers and parameters that hold a credential or a signature, or a copy of the URL.
 // It does not match every name with the word "key", because Bitbucket sends an event's type in X-Event-Key.
+// The comment of Sender.BeforeStore lists these names.
 var secretNames = regexp.MustCompile(`(?i)` + strings.Join([]string{
 	`authorization|authentication|cookie|credential|hmac|jwt|oidc|password|passwd|secret|signature|token|verif`,
 	`(api|access|auth|client|functions|private|shared|subscription|webhook)[-_]?key`,

@@ -7,7 +7,11 @@ import (
 
 // CommitRule reports whether a handler's response should commit the transaction and be stored for replay. If it returns
 // false, the writes are rolled back, the client still receives the response, and a retry runs the handler. Set it with
-// Sender.Commit or [CommitIf].
+// Sender.Commit or [CommitIf]:
+//
+//	sender.Commit = func(status int, _ http.Header, body []byte) bool {
+//		return status == http.StatusOK && string(body) == "success"
+//	}
 //
 // It replaces the default rule, so it should check the status too. A 5xx response and a failed gRPC, gRPC-Web or
 // Connect streaming call never commit. header includes the trailers. The rule must not modify header or body.

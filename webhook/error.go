@@ -69,20 +69,21 @@ func (e notObjectError) Error() string { return "webhook: " + e.reason.Error() }
 func (notObjectError) Unwrap() error   { return ErrBody }
 
 // Error writes the response for a failed request, as problem details (RFC 9457). Use it in HTTP handlers that call
-// [idempotency.Do] directly. Errors that a retry could fix get a 5xx status, because several webhook providers drop an
-// event after a 4xx:
+// Idempotent or [idempotency.Do] directly. It does not log.
 //
-//   - 503 with Retry-After while another delivery of the event is in flight, or 409 if the request has an
-//     Idempotency-Key header
-//   - 503 if the body does not arrive within http.Server.ReadTimeout
-//   - 422 if the ID was already used with a different payload, or for an error from [idempotency.Permanent]
-//   - 400 if the ID is missing or is not a valid key, or the body is malformed
-//   - 401 if the signature is invalid
-//   - 413 if the body is too large
+// Errors that a retry could fix get a 5xx status, because several webhook providers drop an event after a 4xx:
+//
 //   - 200 without a body for [Skip]
-//   - 500 for any other error, without details, because the error may contain data that the client must not see
+//   - 400 for [idempotency.ErrInvalidKey] and [ErrBody]
+//   - 401 for [ErrSignature]
+//   - 422 for [idempotency.ErrDigestMismatch], and for an error from [idempotency.Permanent]
+//   - 503 with Retry-After for [idempotency.ErrInFlight], or 409 if the request has an Idempotency-Key header
+//   - 500 for any other error, including [idempotency.ErrOutcomeUnknown] and [idempotency.ErrResponseTooLarge]. The
+//     error's text is omitted, because it may contain data that the client must not see.
 //
-// Error does not log.
+// This package's endpoints and middleware also respond 413 if the body is too large, and 503 if it does not arrive
+// within http.Server.ReadTimeout. [Handler] responds 500 if your function returns ErrInvalidKey, ErrDigestMismatch or
+// ErrSignature, because such an error is about a call that the function made, not about the provider's request.
 //
 // Behind [EventID] or [IdempotencyKey], the empty 200 for a skip depends on the handler's own calls of Do:
 //

@@ -18,7 +18,7 @@ import (
 //
 // The wrapped handler is an ordinary http.Handler. It still verifies and decodes the request, writes through
 // db.WithContext(r.Context()), and responds. Its writes commit together with its response, which is sent after the
-// commit. The notes on handlers and routers in [IdempotencyKey] apply here too.
+// commit. The notes on responses and routers in [IdempotencyKey] apply here too.
 //
 //   - A 2xx response commits the handler's writes and is stored.
 //   - Any other response rolls back, because the provider will redeliver the event. A panic rolls back too.
@@ -33,10 +33,11 @@ import (
 // Sender.Handshake is set, a verified GET without an ID does too, and logs a warning. To deduplicate callbacks that
 // have their ID in the URL, set Sender.RequestID.
 //
-// The handler keeps running if the provider stops waiting, and the next delivery receives the stored response. Only
-// a handler that streams, by flushing repeatedly or calling CloseNotify, is cancelled and rolled back 30 seconds later.
+// The handler keeps running if the provider stops waiting, and the next delivery receives the stored response. Only a
+// handler that streams, by flushing repeatedly or calling CloseNotify, is cancelled and rolled back 30 seconds later.
+//
 // Transient database failures are retried only until the handler starts, because it runs at most once per request. For
-// a provider that never redelivers, such as GitHub, use [Handler].
+// a provider that never redelivers, such as GitHub, use package inbox.
 //
 // EventID panics if the configuration is invalid, as Handler does.
 func EventID(db *gorm.DB, sender Sender, opts ...idempotency.Option) func(http.Handler) http.Handler {

@@ -11,7 +11,8 @@ import (
 )
 
 // Many providers check an endpoint with an unsigned request that the application's own handler responds to. Anyone can
-// send such a request, so it is passed to the handler only if it cannot carry an event.
+// send such a request, so it is passed to the handler only if it cannot carry an event. The comment of
+// Sender.Handshake states these rules for users.
 
 var (
 	handshakeMethods = []string{http.MethodGet, http.MethodHead, http.MethodOptions}

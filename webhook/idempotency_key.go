@@ -66,50 +66,63 @@ func KeyHeader(name string) Option {
 // MaxBody limits the size of a request body, in bytes. The default is 1 MiB.
 func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit } }
 
-// IdempotencyKey returns middleware for APIs. A request with an Idempotency-Key header is processed once. Retries skip
-// the handler and receive the stored response, with the header Idempotent-Replayed: true. The middleware applies to
-// POST, PUT, PATCH and DELETE.
+// IdempotencyKey returns middleware for APIs. A POST, PUT, PATCH or DELETE request with an Idempotency-Key header is
+// processed once. Retries skip the handler and receive the stored response, with the header Idempotent-Replayed: true:
 //
-// A request holds a database connection, and the locks on the rows it has written, until the handler returns. Avoid
-// slow calls to other services in the handler.
+//	mux.Handle("POST /orders", webhook.IdempotencyKey(gormDB, customerID)(createOrder))
 //
-// The wrapped handler is an ordinary http.Handler that writes through db.WithContext(r.Context()). Its writes commit
-// together with its response, which is sent after the commit, so it cannot stream or hijack the connection. The
-// guarantee does not cover writes that bypass GORM, or writes by an existing worker goroutine that does not receive the
-// context. gormtest.Record detects those.
+// Install it after authentication, directly around a handler that writes through db.WithContext(r.Context()). A request
+// holds a database connection and its row locks until the handler returns, so avoid slow calls to other services.
 //
-// net/http, chi and gorilla/mux use it like any other middleware. For gin, Echo and Fiber, use the module
-// idempotencygin, idempotencyecho, idempotencyecho4 or idempotencyfiber in
-// github.com/gorm-idempotency/idempotency/contrib. General-purpose adapters hide the handler's response or error from
-// the middleware. Such a request is rolled back, and the log explains why.
+// A response below 500 commits the handler's writes and is stored, except for 401, 403, 408, 425 and 429. Those roll
+// back, so that a retry with a new token does not receive the old rejection. [CommitIf] replaces this rule. A 5xx
+// response, a panic, and a failed gRPC, gRPC-Web or Connect streaming call always roll back. Writes that bypass GORM
+// are not rolled back, nor are those of an existing worker goroutine that does not receive the context.
 //
-//   - A response below 500 commits the handler's writes and is stored.
-//   - 401, 403, 408, 425 and 429 roll back and release the key, so that a retry with a new token does not receive the
-//     old rejection.
-//   - A 5xx response or a panic rolls back. A retry runs the handler.
-//   - A failed gRPC, gRPC-Web or Connect streaming call is rolled back, although its HTTP status is 200.
-//   - [CommitIf] replaces the first two rules.
+// The middleware's own error responses are those of [Error]. IdempotencyKey panics if db does not have the plugin or
+// owner is nil.
+//
+// # Keys
+//
+// owner returns a stable ID of the caller, such as a customer ID. Do not use an access token, because it changes, and
+// make sure that an admin and a customer get different IDs. A request whose owner is "" is rejected with 401.
+//
+// Keys are scoped to their method, path and owner, so that one caller never receives another's response. They are
+// stored under the source "http", with an ID such as `POST /orders "ann" 8e03978e`. That ID is limited to 1,024 bytes,
+// of which the client's key can always have 511. A key that does not fit is rejected with 400.
+//
+// A retry must have the same query and body. Multipart forms are compared by their fields and files, and other bodies
+// byte for byte, unless Config.Sources sets a digest for "http".
+//
+// # Disconnects
 //
 // If the client disconnects or times out, a handler that has started gets 30 more seconds, and its response is stored
 // for the retry. After that, its context ends and it is rolled back. A deadline of the request's context, such as that
 // of http.TimeoutHandler, and Config.HandlerTimeout apply without this delay.
 //
-// The first response and each replay have the headers, trailers and length that the client would get without the
-// middleware. Cookies set by the handler are not replayed, because they may be session cookies.
+// Use the context of the request that the handler receives: one that earlier middleware has saved is cancelled
+// immediately. Once the client has left, a response that looks truncated is rolled back. To keep a complete response
+// from looking so, set Content-Length, or flush only once.
 //
-// A retry must have the same query and body. Multipart forms are compared by their fields and files, regardless of the
-// boundary, and other bodies byte for byte. If clients serialize their JSON differently for a retry, set a JSONDigest
-// for the source "http" in Config.Sources. Protobuf has no stable encoding, notably of map fields: clients must resend
-// the same bytes, or marshal deterministically.
+// # Responses
 //
-// owner returns a stable identifier of the caller, such as a customer ID. Keys are scoped to their owner, method and
-// path, so that one caller never receives another's response. Do not use an access token, because it changes, and make
-// sure that an admin and a customer get different identifiers. Install the middleware after authentication, next to the
-// handler. A request whose owner is "" is rejected with 401. A key can have at least 511 bytes, and up to about 1,000 if
-// the path and the owner are short.
+// The response is sent after the commit, so the handler cannot stream or hijack the connection. It has the headers and
+// trailers that the client would get without the middleware. Cookies are not replayed, because they may be session
+// cookies.
 //
-// The middleware's own error responses are those of [Error]. IdempotencyKey panics if db does not have the plugin or
-// owner is nil.
+// Write the status and body to the writer that the handler receives. An outer writer, which earlier middleware such as
+// a session library has saved, may be used only for headers. If the middleware detects a response there, it rolls the
+// handler back and aborts that response. A handler that only sets headers there, other than Set-Cookie, Vary and
+// Cache-Control, must also write a status to its own writer.
+//
+// OnCommit and AfterCommit functions cannot use the handler's writer. Headers that they set on an outer writer reach
+// only the first response.
+//
+// # Routers
+//
+// net/http, chi and gorilla/mux use the middleware directly. For gin, Echo and Fiber, use their modules in
+// github.com/gorm-idempotency/idempotency/contrib. General-purpose adapters hide the handler's response or error, so
+// such a request is rolled back.
 func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Option) func(http.Handler) http.Handler {
 	if owner == nil {
 		panic("webhook: IdempotencyKey: owner is nil: pass a function that returns the ID of the authenticated caller")

@@ -137,6 +137,9 @@ func (rec *recorder) Header() http.Header {
 // mergeUnderlying applies the latest changes of the underlying writer's headers to the handler's, so that both writers
 // appear to share them. The maps are separate because a response that bypasses the recorder shows only in the underlying
 // one. The caller must hold mu.
+//
+// If a header has changed on both writers, the order of the changes is unknown, and the underlying writer's value
+// usually wins. The values of sessionHeaders are combined.
 func (rec *recorder) mergeUnderlying() {
 	rec.w.Header() // An enclosing recorder brings its map up to date.
 	if equalHeaders(rec.underlying, rec.merged) {
@@ -301,6 +304,11 @@ func (rec *recorder) finish() {
 
 // looksTruncated reports whether a response whose client has left is shorter than declared, or is a stream that has not
 // continued since. The caller must hold mu.
+//
+// The handler may have stopped on a context that outer middleware saved, which the recorder cannot see. The check of a
+// stream can therefore be wrong in both directions. A truncated stream is stored if its handler writes once more before
+// it stops. A complete one is rolled back if the client leaves after the last write, while the handler is still
+// working.
 func (rec *recorder) looksTruncated() bool {
 	if declared, err := strconv.Atoi(rec.sent.Get("Content-Length")); err == nil {
 		return rec.body.Len() < declared

@@ -13,6 +13,9 @@ import (
 // handler's writes could then be committed without their response, or a response stored without its writes. This file
 // lets an adapter report the handler's error. It also detects the adapters that do not, so that the first request is
 // rolled back with an error that explains the fix.
+//
+//   - gin with "c.Request = r; c.Next()", and Fiber's adaptor.HTTPMiddleware, fail for every request.
+//   - gwatts/gin-adapter and echo.WrapMiddleware fail if the handler writes no response.
 
 // Rollback is for adapters to routers whose handlers return errors, such as the modules in contrib. Applications do not
 // need it. The adapter calls it after the handler has failed, with the writer that [EventID] or [IdempotencyKey] passed
@@ -118,6 +121,9 @@ func (rec *recorder) bypassed() bool {
 // underlyingDescribesResponse reports whether the headers that were set on the underlying writer belong to a response.
 // They are the only evidence, because net/http does not reveal whether a response has started. A handler that sets headers
 // through the recorder evidently uses it, so only a content type counts then. The caller must hold mu.
+//
+// This misses a response that has only sessionHeaders, and one without a content type if the handler has also set a
+// header through the recorder.
 func (rec *recorder) underlyingDescribesResponse() bool {
 	if rec.handlerSetHeader() {
 		return rec.underlying.Get("Content-Type") != rec.outer.Get("Content-Type")

@@ -16,6 +16,11 @@ import (
 //
 //	sender := webhook.Stripe(secret)
 //	sender.Source = "stripe-test"
+//
+// Every preset accepts several secrets, for a rotation. It panics if there is none, or if one is empty or has
+// surrounding white space.
+//
+// For another provider, set Source, ID and Verify. The other fields are optional.
 type Sender struct {
 	// Source is the provider's name in the idempotency_keys table. Two accounts whose event IDs can collide need
 	// different names.
@@ -29,14 +34,16 @@ type Sender struct {
 	Verify func(header http.Header, body []byte) error
 
 	// Ignore lists the JSON Pointers of fields that the provider changes between deliveries of an event, such as a
-	// counter. They also apply to the fields of a URL-encoded form, as in "/timestamp".
+	// counter. They also apply to the fields of a URL-encoded form, as in "/timestamp". A digest in the endpoint's
+	// options or in Config.Sources replaces Ignore.
 	Ignore []string
 
 	// RetryHorizon is how long the provider retries automatically. The retention of keys must be longer. Zero means
 	// unknown.
 	RetryHorizon time.Duration
 
-	// MaxBody limits the size of a request body, in bytes. Zero means 1 MiB.
+	// MaxBody limits the size of a request body, in bytes. Zero means 1 MiB. The preset for Shopify sets 10 MiB, and
+	// those for GitHub and GitLab set 25 MiB.
 	MaxBody int64
 
 	// Challenge recognizes a request with which the provider checks the endpoint, and returns the response body for it.
@@ -52,9 +59,12 @@ type Sender struct {
 	// notice. It returns nil for an event.
 	Reply func(header http.Header, body []byte) *Reply
 
-	// EarlierID returns the ID under which earlier versions of the application stored the event, so that their keys
-	// still deduplicate it. Events with different payloads may share that ID. It adds a lookup to each new event, so set
-	// it to nil once those keys have expired. Nil means that there is no earlier ID.
+	// EarlierID is the previous ID function, if you have changed how the ID is derived. The keys that it produced then
+	// still deduplicate their events. Stop the old processes before the new ones take traffic: they cannot find the new
+	// keys, and would reprocess those events.
+	//
+	// Events with different payloads may share an earlier ID. EarlierID adds a lookup to each new event, so set it to
+	// nil once its keys have expired.
 	EarlierID func(header http.Header, body []byte) (string, error)
 
 	// ResendHorizon is how long an event can be resent manually, or by a provider feature that is off by default. A
@@ -68,10 +78,31 @@ type Sender struct {
 	// own digest. List parameters that change in Ignore, as in "/timestamp".
 	RequestID func(r *http.Request, body []byte) (string, error)
 
-	// Handshake reports whether a request without a body is the provider's check of the endpoint. [EventID] passes it
-	// to the handler without verification or a transaction, so accept only what the handler never treats as an event.
-	// If nil, common handshakes are recognized, and lose their other query parameters: see docs/webhooks.md. [Handler]
-	// does not use it.
+	// Handshake reports whether a request without a body is the provider's unsigned check of the endpoint. [EventID]
+	// passes such a request to the handler without verification or a transaction. Anyone can send one, so use the same
+	// condition as the handler does:
+	//
+	//	sender.Handshake = func(r *http.Request) bool {
+	//		return r.Method == http.MethodGet && r.URL.Query().Has("hello")
+	//	}
+	//
+	// If Handshake is nil, a GET, HEAD or OPTIONS request without a body or an event ID is a handshake if it has no
+	// query, or has a challenge. A challenge is a parameter or header whose name contains "challenge", starts with
+	// "hub.", "hub_", "echo" or "crc", or is like "verify" or "validationToken".
+	//
+	// A challenge may come with the parameters signature, msg_signature, timestamp, nonce, token and mode. Any others
+	// could be an event, so they are removed, with a warning the first time. If RequestID or VerifyRequest is set, the
+	// request is rejected instead.
+	//
+	// Set Handshake, which replaces these rules and keeps the whole query, in these cases:
+	//
+	//   - The handler does not verify requests itself, and could mistake a handshake for an event. For example, it acts
+	//     on only the path, the headers, the parameters above, or what outer middleware has read from the query.
+	//   - The handler needs a parameter that is removed.
+	//   - The provider's handshake is rejected. This happens if it has a query but no challenge, or if RequestID reads
+	//     a tenant from the context.
+	//
+	// [Handler] never passes a handshake to your function: use Reply, or a separate route.
 	Handshake func(r *http.Request) bool
 
 	// Commit decides which responses commit under [EventID]. Set it if the handler reports failures with a 2xx status,
@@ -80,8 +111,25 @@ type Sender struct {
 	Commit CommitRule
 
 	// BeforeStore edits an event before [Accept], or an inbox, stores it. Secrets with common names are already removed
-	// from event, but not from r. Use it to remove other secrets from event.Header or event.URL, to restore a value that
-	// the handler needs, or to copy one from the request's context into a header. It may be nil.
+	// from event, but not from r. Use it to remove other secrets, or to keep a value that the handler needs:
+	//
+	//	sender.BeforeStore = func(r *http.Request, event *webhook.Event) {
+	//		event.Header.Del("X-Gateway-Ticket")
+	//		event.Header.Set("X-Verification-Id", r.URL.Query().Get("verification_id"))
+	//	}
+	//
+	// The URL's user and password are always removed. So is a header, or the value of a query parameter or path
+	// wildcard, if its name, ignoring case:
+	//
+	//   - contains authentication, authorization, cookie, credential, hmac, jwt, oidc, passwd, password, secret,
+	//     signature, token or verif;
+	//   - has the word auth, pass, pwd, sig or sign, or is exactly code or key;
+	//   - contains "key" directly after access, api, auth, client, functions, private, shared, subscription or webhook;
+	//   - is that of a header that copies the URL, such as Referer or X-Original-URL.
+	//
+	// Names that contain "idempotency" are kept. Only the wildcards of the innermost http.ServeMux are checked, so
+	// remove any other secret in the path yourself. A warning names each removed parameter or wildcard once, unless
+	// BeforeStore has restored its value. Ignore that warning for a real secret.
 	BeforeStore func(r *http.Request, event *Event)
 
 	// Acknowledgement is for a provider that requires a fixed response body, such as "success". [Accept] and an inbox

@@ -8,13 +8,12 @@ import (
 	"time"
 )
 
-// The presets follow each provider's own documentation. docs/webhooks.md compares them and lists their caveats.
+// The presets follow each provider's own documentation. docs/webhooks.md compares them.
 
 const day = 24 * time.Hour
 
 // Stripe returns the preset for Stripe webhooks. It verifies the Stripe-Signature header, which must be at most five
-// minutes old, and takes the event ID from the body. secrets are the endpoint's signing secrets: one, or several during
-// a rotation. Like every preset, it panics if there is no secret, or if one is empty or has surrounding white space.
+// minutes old, and takes the event ID from the body. secrets are the endpoint's signing secrets.
 //
 // Two endpoints with different API versions both receive each event, with the same ID and different bodies. Give each
 // its own Source, and return [Skip] from the handler that should not process the event.
@@ -42,17 +41,18 @@ func Stripe(secrets ...string) Sender {
 }
 
 // GitHub returns the preset for GitHub webhooks. It verifies the X-Hub-Signature-256 header, which covers only the
-// body. [Event.Decode] reads both of GitHub's content types.
+// body. The ping that GitHub sends for each new webhook is acknowledged, and is not treated as an event.
 //
-// The ID combines the headers X-GitHub-Delivery, which is the same for all webhooks that receive an event, and
+// GitHub waits 10 seconds for the response, and never retries. Use package inbox, or redeliver a failed event within
+// three days, manually or via GitHub's API.
+//
+// [Event.Decode] reads both of GitHub's content types. With the default, Event.Body is a form, so choose
+// application/json if you parse the body yourself.
+//
+// The ID is X-GitHub-Delivery, which is the same for all webhooks that receive an event, followed by a space and
 // X-GitHub-Hook-ID. These headers are not signed: an attacker who obtains a signed body can resend it with a different
 // ID, and it is reprocessed. Serve the endpoint over TLS and, where that risk matters, also protect the write with a
 // unique constraint on your own table.
-//
-// GitHub never redelivers automatically. [Handler] retries transient database failures while GitHub waits. If your
-// handler returns an error, redeliver the event within three days, manually or via GitHub's API.
-//
-// The ping that GitHub sends for each new webhook is acknowledged, and is not treated as an event.
 func GitHub(secrets ...string) Sender {
 	requireSecrets("GitHub", secrets)
 	id := HeaderID("X-GitHub-Delivery")
@@ -76,8 +76,11 @@ func gitHubReply(header http.Header, _ []byte) *Reply {
 }
 
 // Slack returns the preset for Slack's Events API. It verifies the X-Slack-Signature header, which must be at most five
-// minutes old. The ID combines the event ID and the app ID from the body, because a message that mentions two apps has
+// minutes old. The ID is the body's event_id, a space and its api_app_id, because a message that mentions two apps has
 // one event ID.
+//
+// Slash commands and interactive components send forms, and are rejected. With Delayed Events enabled, Slack retries
+// for 24 hours.
 //
 // The url_verification challenge is echoed, and an app_rate_limited notice is acknowledged and logged as a warning.
 // Neither is treated as an event.
@@ -122,6 +125,9 @@ func slackReply(_ http.Header, body []byte) *Reply {
 
 // Paddle returns the preset for Paddle webhooks. It verifies the Paddle-Signature header, which must be at most five
 // minutes old, and takes the event ID from the body.
+//
+// An event can be resent for 90 days, but keys expire after 30 by default. Set the retention of the source "paddle" to
+// more than 90 days.
 func Paddle(secrets ...string) Sender {
 	requireSecrets("Paddle", secrets)
 	id := FieldID("event_id")

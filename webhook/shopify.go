@@ -15,15 +15,23 @@ const (
 	shopifyTopic     = "Shopify-Topic"
 )
 
-// Shopify returns the preset for Shopify webhooks. It verifies the X-Shopify-Hmac-Sha256 header. The idempotency key is
-// X-Shopify-Webhook-Id or, if that header is absent, X-Shopify-Topic and X-Shopify-Event-Id separated by a space. These
-// headers are not signed: see [GitHub].
+// Shopify returns the preset for Shopify webhooks. It verifies the X-Shopify-Hmac-Sha256 header. The ID is
+// X-Shopify-Webhook-Id, which is not signed: see [GitHub]. Each header is also accepted without the X- prefix, which
+// Shopify Events omits.
 //
-// Each header is also accepted without the X- prefix. If a request has both spellings, the X- header takes precedence
-// unless it is empty.
+// Shopify retries for only four hours, and may delete a subscription after eight consecutive failures. Package inbox
+// retries for longer.
 //
 // Each subscription has its own webhook IDs. An application that subscribes to a topic twice, for example in its
 // configuration and via the API, processes each event twice.
+//
+// Make sure that proxies and redelivery tools forward the webhook ID. Without that header, the ID is X-Shopify-Topic, a
+// space and X-Shopify-Event-Id, which has two limitations:
+//
+//   - An event that was stored under its webhook ID is reprocessed. In the opposite order it is replayed, unless you
+//     set Sender.EarlierID to nil.
+//   - All deliveries for one merchant action share the event ID. A second one with the same topic is replayed if its
+//     body is the same, and is rejected with 422 otherwise.
 func Shopify(secrets ...string) Sender {
 	requireSecrets("Shopify", secrets)
 	return Sender{
@@ -102,8 +110,8 @@ func shopifyValue(header http.Header, name string) (string, error) {
 	return value, nil
 }
 
-// shopifyName returns the spelling of a header to read. The X- spelling takes precedence, because existing keys were
-// derived from it.
+// shopifyName returns the spelling of a header to read. The X- spelling takes precedence unless it is empty, because
+// existing keys were derived from it.
 func shopifyName(header http.Header, name string) string {
 	prefixed := "X-" + name
 	hasPrefixedValue := strings.Join(header.Values(prefixed), "") != ""

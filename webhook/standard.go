@@ -8,12 +8,15 @@ import (
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
 
-// StandardWebhooks returns the preset for any provider that follows the Standard Webhooks specification. It accepts the
-// specification's header names and those of Svix, such as Svix-Id. source names the provider. Pass each secret as the
-// provider shows it, with or without its prefix whsec_ or v1,whsec_. During a rotation, pass the new secret first.
+// StandardWebhooks returns the preset for Svix, Clerk, Resend and any other provider that follows
+// https://www.standardwebhooks.com. source names the provider, as in "clerk". The ID is the Webhook-Id or Svix-Id
+// header.
 //
-// The preset responds to endpoint verification requests, which have the Webhook-Challenge header. They are not treated
-// as events.
+// Pass each secret as the provider shows it, with or without its prefix whsec_ or v1,whsec_. Public keys, which have
+// the prefix whpk_, are not supported.
+//
+// A request with the Webhook-Challenge header is not treated as an event. Its response is signed with the first secret,
+// so pass the new secret first during a rotation.
 func StandardWebhooks(source string, secrets ...string) Sender {
 	requireSecrets("StandardWebhooks", secrets)
 	keys := make([]*standardwebhooks.Webhook, len(secrets))

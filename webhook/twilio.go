@@ -16,14 +16,22 @@ import (
 )
 
 // Twilio returns the preset for Twilio webhooks. It verifies the X-Twilio-Signature header, which covers the URL.
-// address is the URL as configured at Twilio. A signature of the request's own path is accepted too, so one endpoint
-// can serve a route such as /sms/{tenant}. tokens are auth tokens or shared key secrets.
+// address is the URL as configured at Twilio. tokens are auth tokens, or the secrets of shared keys (HMAC-SHA1 or
+// HMAC-SHA256). The ID is the I-Twilio-Idempotency-Token header, which is not signed: see [GitHub].
 //
-// The ID is the I-Twilio-Idempotency-Token header, which is not signed: see [GitHub]. The fields of a POST are a form
-// in Event.Body, and those of a GET are in the query of Event.URL. Respond with TwiML using [idempotency.RespondRaw]. A
-// successful response without a body or content type is sent as empty TwiML.
+// The fields of a POST are a form in Event.Body. A GET is an event too, never a handshake, and has its fields in the
+// query of Event.URL. Respond with TwiML using [idempotency.RespondRaw]. A successful response without a body or
+// content type is sent as empty TwiML, except for a 204.
 //
-// By default Twilio does not retry after an error response. To enable that, append #rc=3&rp=ct,rt,5xx to the URL.
+// By default Twilio does not retry after an error response. To enable retries, which all happen within 15 seconds,
+// append #rc=3&rp=ct,rt,5xx to the URL at Twilio. For status callbacks, you can use package inbox instead.
+//
+// A signature of the request's own path is accepted too, so one endpoint can serve a route such as /sms/{tenant}. If a
+// proxy rewrites such a path, build the public URL for each request:
+//
+//	sender.VerifyRequest = func(r *http.Request, body []byte) error {
+//		return webhook.Twilio("https://shop.example/api"+r.URL.EscapedPath(), token).VerifyRequest(r, body)
+//	}
 func Twilio(address string, tokens ...string) Sender {
 	requireSecrets("Twilio", tokens)
 	configured := requireURL("Twilio", address)
@@ -66,7 +74,8 @@ func verifyTwilio(configured *url.URL, tokens []string, r *http.Request, body []
 	return mismatchError(r.Header, "X-Twilio-Signature", configured.Redacted())
 }
 
-// twilioURLs returns the spellings of a request's URL that Twilio may have signed.
+// twilioURLs returns the spellings of a request's URL that Twilio may have signed: with or without the credentials and
+// the port, and with the configured or the received path and order of parameters.
 func twilioURLs(configured *url.URL, r *http.Request) []string {
 	var urls []string
 	users := slices.Compact([]*url.Userinfo{nil, configured.User})

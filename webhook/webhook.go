@@ -17,7 +17,7 @@
 //	mux.Handle("POST /webhooks/stripe", endpoint)
 //
 // [EventID] is middleware for an existing webhook endpoint, and [IdempotencyKey] for the handlers of an API. Neither
-// requires changes to the handlers. All three work with any router that accepts an http.Handler.
+// requires changes to the handlers.
 //
 // [Accept] and [Process] are the two halves of Handler, for an application that queues events and processes them later.
 // Package inbox is built on them.
@@ -44,7 +44,8 @@ type Event struct {
 	// Source is the provider's name, from Sender.Source.
 	Source string
 
-	// ID is the idempotency key, as returned by Sender.ID.
+	// ID is the ID in the idempotency key, as returned by Sender.ID. For [GitHub], [Slack] and [Shopify] it can have
+	// two parts, separated by a space.
 	ID string
 
 	// Header holds the headers of this delivery. Those of a duplicate may differ.
@@ -84,28 +85,22 @@ func (e Event) Decode(v any) error {
 	return fmt.Errorf("webhook: cannot decode the request body into %T: %w", v, err)
 }
 
-// Handler returns a webhook endpoint. It reads the request body, verifies that the request comes from the provider, and
-// runs handle once per event, like [idempotency.Do]. Everything that handle writes through tx, or with
-// tx.Statement.Context, commits atomically. The response is 200, unless handle sets one with [idempotency.Respond].
-// Duplicates receive the same response, with the header Idempotent-Replayed: true.
+// Handler returns a webhook endpoint. It verifies each request before any database work, and runs handle once per
+// event, like [idempotency.Do]. The response is 200, unless handle sets one with [idempotency.Respond]. Duplicates
+// receive the same response, with the header Idempotent-Replayed: true.
 //
-// If handle returns an error, nothing is stored, and the provider receives the response of [Error] so that it
-// redelivers the event. Some providers, such as GitHub, never redeliver, so Handler itself retries handle after a
-// transient database failure such as a deadlock or a lost connection. It retries for up to 8 seconds, or 30 while a
-// claim is blocked, and only while the provider is waiting. A request that fails verification or is not an
-// event opens no transaction.
+// If handle returns an error, its writes are rolled back, and the provider receives the response of [Error] so that it
+// redelivers the event. Each failed or rejected event is logged to db's logger, with its source, ID, status and reason,
+// and is reported to Config.Observe.
 //
-// Each failed or rejected event is logged to db's logger, with its source, ID, status and reason.
+// After a transient database failure, such as a deadlock or a lost connection, Handler itself retries handle while the
+// provider is waiting. It retries for up to 8 seconds, or 30 while a claim is blocked.
 //
 // handle keeps running if the provider stops waiting, and the next delivery receives the stored response. To limit how
 // long it runs, set Config.HandlerTimeout.
 //
-// opts are passed to Do. An event whose payload differs only in the fields of Sender.Ignore is a duplicate, unless opts
-// or Config.Sources set a digest for the source.
-//
-// Handler panics if sender is incomplete, handle is nil, db does not have the plugin, or keys would expire while the
-// provider still retries automatically (Sender.RetryHorizon). It logs a warning if they would expire while an event can
-// still be resent manually (Sender.ResendHorizon).
+// opts are passed to Do. Handler panics if sender is incomplete, handle is nil, db does not have the plugin, or the
+// retention does not exceed Sender.RetryHorizon.
 func Handler(db *gorm.DB, sender Sender, handle func(tx *gorm.DB, event Event) error, opts ...idempotency.Option) http.Handler {
 	if handle == nil {
 		panic("webhook: Handler: handle is nil: pass the function that processes an event")
