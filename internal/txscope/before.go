@@ -36,6 +36,8 @@ func (s *Scope) isFinishedBefore() bool { return s.Returned() && s.Tx == nil }
 type writesBeforeKey struct{}
 
 // AllowWritesBefore returns a context in which the WithBefore function of one event runs like any code outside a handler.
+//
+// The inbox uses it for external calls, where rejecting a write would fail the attempt and repeat the external effect.
 func AllowWritesBefore(ctx context.Context, key store.Key) context.Context {
 	return context.WithValue(ctx, writesBeforeKey{}, key)
 }

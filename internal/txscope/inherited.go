@@ -14,6 +14,16 @@ import (
 
 // A goroutine inherits the handler that started it. That is a guess: it may be a shared worker that also serves other
 // requests. This file checks the guess against the statement's context, and reports writes that relied on it.
+//
+// A shared worker's statement still joins if it has no context, uses db.Connection, or has a context that cannot be
+// distinguished from the caller's:
+//
+//   - one with the same values, or with the same deadline and cancellation;
+//   - one that derives from a parent to which the caller added only a deadline or cancellation;
+//   - one of a custom type, such as *gin.Context.
+//
+// If the caller's context has no values, nothing shows which contexts are related to it. If that caller serves an HTTP
+// request, the context of any request joins. Other contexts with values do not: see warnOfAmbiguousWrite.
 
 // scopeByGoroutine returns the handler of a call whose context is unmarked, or nil.
 func scopeByGoroutine(ctx context.Context) *Scope {

@@ -69,6 +69,12 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 }
 
 // recordSuccess forgets the failures that a successful statement has retried.
+//
+// A retry has the same SQL and the same identity. An INSERT with a new random ID is therefore not recognized, nor is an
+// UPDATE with a new version number in its WHERE clause, and the delivery rolls back.
+//
+// The match can also be wrong, and the event then commits without the failed write: if unrelated code sends a matching
+// statement, or if the retry is in a nested transaction that later rolls back.
 func (s *Scope) recordSuccess(statement sharedtx.Statement) {
 	s.forgetExpiredWrites(statement)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }

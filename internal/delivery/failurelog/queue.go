@@ -1,6 +1,14 @@
 // Package failurelog writes failed deliveries to the failures table through a bounded queue.
 //
-// Each pool has its own queue and a few writer goroutines, which exit when the queue is empty.
+// Each pool has its own queue and a few writer goroutines, which exit when the queue is empty. A call waits briefly
+// for its write, so its failure is normally listed when it returns. A slower write is lost if the process exits.
+//
+// Failures are dropped, with a warning that has their number and the cause, if:
+//
+//   - the table or a privilege is missing, which is logged once and then at each reminderInterval;
+//   - the database is unreachable, or no connection is free, for queueTimeout;
+//   - the write fails permanently, or exceeds statementTimeout;
+//   - the pool's queue is full.
 //
 // The package may import GORM, gormconn and package store, but no implementation of a store.
 package failurelog

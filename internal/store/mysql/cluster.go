@@ -125,6 +125,9 @@ func (t clusterTx) Commit(key store.Key, response store.Response) error {
 // A transaction that is too large gets the same error as one whose member leaves the group, which the other members may
 // still commit. It has not committed if a member that has caught up with the group lacks its key. A member that has left
 // does not catch up, but it is read-only.
+//
+// The size limit is group_replication_transaction_size_limit, 150 MB by default. The error stays transient, so a batch
+// retries once and then bisects.
 func (t *tx) groupRejected(key store.Key, commitErr error) bool {
 	if !t.cluster().IsGroup() || !hasNumber(recognize(commitErr), erReplicationHook) {
 		return false
@@ -188,6 +191,8 @@ func (b *beginner) FindBatchInCluster(ctx context.Context, source string, keys [
 //
 // A transaction is the one way to reserve a connection that every kind of pool offers. It is ended on the server first,
 // because a node does not catch up inside a transaction.
+//
+// A lookup thus takes six statements. It runs only after a failed handler or commit, and before a WithBefore function.
 func (b *beginner) readCluster(ctx context.Context, read func(context.Context, store.Executor) error) error {
 	const operation = "look up the key in the cluster"
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)

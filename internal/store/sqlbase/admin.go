@@ -51,6 +51,9 @@ type AdminSyntax interface {
 //
 // Work that grows with the table is divided into short statements. A long one would hold a metadata lock on MySQL, and
 // would block commits on a SQLite database that is not in WAL mode.
+//
+// Searches are limited by a number of keys instead of a timeout, so that their results do not depend on the server's
+// load.
 type Admin struct {
 	DB     *gorm.DB
 	Store  AdminStore
@@ -62,7 +65,7 @@ type Admin struct {
 	FailuresTable string
 }
 
-// DetectsEarlyDeletion implements store.Admin.
+// DetectsEarlyDeletion implements store.Admin. These databases keep no histogram of claimed_at by default.
 func (Admin) DetectsEarlyDeletion() bool { return false }
 
 // WithBoundedTimeout returns the context for a method that store.Admin documents as bounded.
