@@ -7,9 +7,32 @@
 // error, and which transaction is processing it. The overview has charts of processed and failed events per hour, the
 // failures, pending messages and dead letters of each source, and the findings of package doctor. Times are in UTC.
 //
-// [Handler] is read-only. [NewHandler] can also show payloads, and retry, cancel or discard events.
+// [Handler] is read-only. [NewHandler] can also show payloads, and retry, cancel or discard events. The command
+// "idempotency serve" runs the same UI without your application. The package imports GORM, but no database driver.
 //
-// The package imports GORM, but no database driver.
+// # Recovering events
+//
+// Unprocessed events are in three lists, which you can filter by source, time, ID and error. With
+// [Options.AllowActions], you can act on one event, on a group with the same error, or on everything that matches:
+//
+//   - Failures are the events that failed outside the inbox. They have no payload, so they can only be dismissed.
+//   - Dead letters are the messages that the inbox has stopped retrying. They can be retried or discarded.
+//   - Pending messages include those that wait for another attempt. They can be retried or cancelled.
+//
+// An action shows a count to confirm, and excludes later events, so it is safe to repeat one that was interrupted. A
+// retry schedules 100 messages per second. It skips those whose keys may have expired, unless you select Force.
+//
+// # Middleware and proxies
+//
+// Actions are POST requests that [http.CrossOriginProtection] guards, so exempt the route from middleware that requires
+// a CSRF token. Without HTTPS, a reverse proxy must preserve the Host header, with its port. An action runs within one
+// request, so use the CLI if a proxy would time out.
+//
+// # Limits
+//
+// A total that ends in "+" is a lower bound. Groups and text filters read 10,000 events at a time, and the page reports
+// where they stopped. The chart of processed events counts up to 10,000 per hour, or about 20,000 on Citus. The UI
+// shows the first 64 KiB of a response or a payload, and only the size of a binary payload.
 package tickets
 
 import (
@@ -31,13 +54,14 @@ func Handler(db *gorm.DB) http.Handler { return NewHandler(db, Options{}) }
 
 // Options enables the parts of the web UI that [Handler] omits. Each applies to everyone who can reach the handler.
 type Options struct {
-	// AllowActions lets users retry, cancel and discard messages and dismiss failures, after a confirmation. Actions are POST
-	// requests, which [http.CrossOriginProtection] guards. Each is logged to db's logger as a warning, with its selection,
-	// its counts and the remote address.
+	// AllowActions lets users retry, cancel and discard messages and dismiss failures, after a confirmation. Each action
+	// is logged to db's logger as a warning when it starts and ends, with its selection, its counts and the remote
+	// address, but no payload or error text. To record who acted, log POST requests in your authentication middleware.
 	AllowActions bool
 
 	// ShowErrors shows the errors of pending messages and dead letters, and groups and filters by them. An error may
-	// quote a part of its payload.
+	// quote a part of its payload. Failures outside the inbox always show their stored reason, which is the error's text
+	// if you set idempotency.Config.StoreErrorText.
 	ShowErrors bool
 
 	// ShowPayloads shows the URL, the headers and the body of pending messages and dead letters. It implies ShowErrors.

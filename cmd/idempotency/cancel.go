@@ -14,22 +14,23 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-var cancelHelp = `Stop pending messages of the inbox, for example after a bad deploy. They become
+const cancelHelp = `Stop pending messages of the inbox, for example after a bad deploy. They become
 dead letters, with the reason "` + store.CancelReason + `". Nothing is deleted:
 "idempotency retry" releases them, and "idempotency discard" deletes them.
 
 A redelivery revives a cancelled message, and so does adding it again. Repeat
-the command once you have stopped whatever sends the messages.
+the command once you have stopped whatever sends the messages. "show" still
+prints the error that a message had before it was cancelled.
 
-A running attempt cannot be stopped, so the command lists those messages. If
-such an attempt fails, it is retried: run the command again to prevent that.
---force cancels running messages too. Use it if their workers were killed: a
-worker that is still running may complete its message.
+Running messages are listed and left alone. If such an attempt fails, it is
+retried: run the command again to prevent that. --force cancels them too, for
+when their workers were killed. No handler is interrupted: after --force or a
+timeout, one that is still running may complete its message.
 
-` + selectionHelp(receipt) + `
-With --error, it also omits the messages that fail after the count.
+The exit code is 1 if nothing was cancelled or a match is still pending, and 2
+if there is no inbox table.
 
-The exit status is 1 if nothing was cancelled, or if a match is still pending.`
+` + selectionHelp
 
 // cancelCommand is the state of the cancel command.
 type cancelCommand struct {
@@ -47,11 +48,11 @@ func newCancel(stdout io.Writer) *cobra.Command {
 		Long:       cancelHelp,
 		Example: `  idempotency cancel receipt order-1042
 
-  # count the messages that a bad deploy has added, then stop them
+  # Count the messages that a bad deploy has added, then stop them
   idempotency cancel --source receipt --since 30m --dry-run
   idempotency cancel --source receipt --since 30m
 
-  # release them again
+  # Release them again
   idempotency retry --source receipt --error "` + store.CancelReason + `"`,
 		RunE: c.withDB(c.run),
 	}

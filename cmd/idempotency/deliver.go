@@ -48,27 +48,30 @@ func newDeliver() *cobra.Command {
 		Use:   "deliver URL --sender NAME",
 		Short: "Test an endpoint with signed duplicates of one event",
 		Long: `Send signed duplicates of one event to an endpoint and compare the responses.
-
-Half of the deliveries, up to 50, are sent concurrently, and the rest one by
-one. The endpoint passes if one delivery is processed and the others replay its
-response with the header "Idempotent-Replayed: true".
-
 This is a test tool. The endpoint processes its events as real ones, so do not
 use it in production. To retry an event that failed, see "idempotency retry".
 
-Each run uses a new event ID, which also replaces the ID in a --body file. Use
---keep-id to keep the file's ID, or --id to choose one.
+Half of the deliveries, up to 50, are concurrent. The endpoint passes if all but
+one replay the first response with the header "Idempotent-Replayed: true". If
+you call Idempotent yourself, set it when Result.Replayed is true. A handler
+that returns webhook.Skip gives no replays. An inbox only has to accept every
+delivery. To check your database writes as well, use gormtest.Hammer.
 
-The command warns before it sends a sample payload under an ID that you chose,
-or your payload under a sample event type. On a terminal, it then asks for
-confirmation, unless you pass --yes.
+Each run uses a new event ID, which also replaces the ID in a --body file. Other
+IDs in the file stay the same, so a second run may violate a unique constraint.
+With --keep-id or --id, a second run gets only replays.
+
+Whatever you omit comes from a sample event, including the event type header of
+GitHub, GitLab and Shopify. The command warns before it sends a sample payload
+under your ID, or your payload under a sample event type. It then asks for
+confirmation, but only on a terminal.
 
 ` + wrapText("Senders: "+senderList()+".", 79) + `
 Use standard for Standard Webhooks, and svix for the same with Svix-* headers.
 Use api for a client that sends an Idempotency-Key header; its secret is an
 optional bearer token.
 
-Exit status:
+Exit codes:
   0  the endpoint handled the duplicates correctly
   1  the input is invalid, or the endpoint is unreachable or returned an error
   2  the responses differ, or the event may have been processed more than once`,

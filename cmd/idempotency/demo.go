@@ -27,7 +27,7 @@ each event was processed exactly once.
 The demo simulates concurrent duplicates, handler errors and panics, a slow
 handler, lost responses and changed payloads. It ends with a provider that never
 retries: a bug turns events into dead letters, which are retried after the fix.
-It exits with status 1 if an event was lost or processed twice.
+It exits with code 1 if an event was lost or processed twice.
 
 By default, it starts a temporary PostgreSQL server. If it cannot, it uses a
 temporary SQLite file. It ignores DATABASE_URL.

@@ -13,16 +13,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-var discardHelp = `Delete dead letters and dismiss failures that need no processing, for example
-because you have settled their events by hand.
+const discardHelp = `Delete dead letters and dismiss failures that need no processing, for example
+because you have settled their events by hand. A dead letter's payload is
+deleted permanently.
 
-A dead letter's payload is deleted permanently. No idempotency key is stored, so
-a later delivery of the event is processed. Pending messages are never deleted:
-to stop them, use "idempotency cancel".
+No idempotency key is stored, so a later delivery of the event is processed.
+Pending messages are never deleted: to stop them, use "idempotency cancel".
 
-` + selectionHelp(lastFailure) + `
+The exit code is 1 if nothing matches.
 
-The exit status is 1 if nothing matches.`
+` + selectionHelp
 
 // discardCommand is the state of the discard command.
 type discardCommand struct{ selector }
@@ -36,11 +36,11 @@ func newDiscard(stdout io.Writer) *cobra.Command {
 		Long:       discardHelp,
 		Example: `  idempotency discard stripe evt_1Nv0FGQ9RKHgCVdK
 
-  # count the events that last failed over 30 days ago, then discard them
+  # Count the events that last failed over 30 days ago, then discard them
   idempotency discard --until 30d --dry-run
   idempotency discard --until 30d
 
-  # in a script
+  # In a script
   idempotency discard --source github --error "unknown repository" --yes --json`,
 		RunE: d.withDB(d.run),
 	}

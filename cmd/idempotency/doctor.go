@@ -31,21 +31,22 @@ func newDoctor(stdout io.Writer) *cobra.Command {
 		Long: `Check the health of the idempotency_keys table and the inbox, and suggest a fix
 for each problem. The exit code is 2 if there are any findings.
 
-It also counts each source's unresolved failures, pending messages and dead
-letters. Dead letters are a finding, and so is a message that is still failing
-after an hour, or has waited five minutes for a worker. Failures outside the
-inbox are not, because providers usually retry them.
+doctor also counts each source's unresolved failures, pending messages and dead
+letters. Dead letters are a finding. So is a failing message that was received
+over an hour ago, and any message that has waited five minutes for a worker.
+Failures outside the inbox are not, because providers usually retry them.
 
 This reads a small sample of the keys and writes nothing, so it is safe to run
 every minute. It reports expired keys only after a day, to allow for a nightly
 sweep. "sweep --dry-run" counts all of them.
 
-Pass the application's Config.Retention as --retention. Without it, doctor
-cannot detect keys that were deleted too early, and ignores keys without an
-expiry time.
+Pass the application's retentions as --retention and --source. Without them,
+doctor cannot detect keys that were deleted too early, and ignores keys without
+an expiry time. HORIZON is how long the source's provider retries.
 
 Checks that cannot run are listed as NOT CHECKED, and do not affect the exit
-code. Early deletion can be detected only on PostgreSQL.`,
+code. That includes an unreadable inbox or failures table and, on MySQL and
+SQLite, deleted-early, long-holder and incomplete-claims.`,
 		Example: `  idempotency doctor --retention 30d --source stripe=45d/30d
 
   # Print the finding IDs, for an alert

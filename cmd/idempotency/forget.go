@@ -22,17 +22,16 @@ func newForget() *cobra.Command {
 		Use:   "forget SOURCE ID",
 		Short: "Delete an idempotency key, so that its event can be reprocessed",
 		Long: `Delete an idempotency key, so that the next delivery of its event is processed
-as a new event.
+as a new event. Revert the event's writes first: forget does not roll them back.
+A deleted key cannot be restored.
 
-Revert the event's writes first: forget does not roll them back. A deleted key
-cannot be restored. An event that failed has no key, and needs only a
-redelivery, or "idempotency retry" if it is a dead letter.
+ID must be the exact stored ID, as printed by "idempotency show".
 
-ID must be the exact stored ID, as printed by "idempotency show". The command
-asks for confirmation; in a script, pass --yes.`,
+An event that failed has no key, and needs only a redelivery, or
+"idempotency retry" if it is a dead letter.`,
 		Example: `  idempotency forget stripe evt_1Nv0FGQ9RKHgCVdK
 
-  # in a script, with an ID that starts with a dash
+  # In a script, with an ID that starts with a dash
   idempotency forget --yes -- stripe -evt`,
 		Args: checkForgetArgs,
 		RunE: a.withDB(func(command *cobra.Command, args []string, db *gorm.DB) error {

@@ -20,26 +20,20 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-const listHelp = `List processed events and their responses, newest first. These flags list the
-events that have not been processed:
+const listHelp = `List processed events and their responses, newest first. With --failed, --dead
+or --pending, list unprocessed events instead, and count them by reason.
 
-  --failed   failures outside the inbox, and dead letters, newest failure first
-  --dead     only dead letters: the inbox has stopped retrying them
-  --pending  messages that the inbox will process or retry, by next attempt
+--failed lists the failures outside the inbox and the dead letters, which
+"stats" and the web UI count separately. It omits the messages that the inbox is
+still retrying: --pending lists those, in the order of their next attempts.
+Without an inbox table, --dead and --pending exit with code 2.
 
-These lists end with a count per reason. --error TEXT selects the events whose
-last error contains TEXT, in any case. By itself, it implies --failed.
+ID selects the processed events whose ID starts with it. If there are none, or
+in a list of unprocessed events, it matches any part of an ID.
 
-ID selects the processed events of any age whose ID starts with it. If there are
-none, or with the flags above, it matches any part of an ID. In a large table,
-that search covers only recent events and reports where it stopped; with
---since, it continues to that time.
-
-TIME is a duration before now (90m, 7d), a date (2026-12-24), a timestamp
-(2026-12-24T10:00:00+01:00, "2026-12-24 09:00"), today or yesterday. Times
-without a zone are in UTC, as is the output. Both bounds are inclusive:
---until 2026-12-24 includes that whole day. They apply to the claim time; with
---failed or --dead, to the last failure; and with --pending, to the receipt.`
+--since and --until apply to the claim time; with --failed or --dead, to the
+last failure; and with --pending, to the receipt. By itself, --error implies
+--failed. See also "idempotency help filters" and "idempotency help limits".`
 
 // listCommand is the state of the list command.
 type listCommand struct {
@@ -73,14 +67,14 @@ func (l *listCommand) command() *cobra.Command {
 		Example: `  idempotency list --source stripe --since 1h
   idempotency list --since 2026-12-24 --until 2026-12-25
 
-  # search by a full or partial event ID
+  # Search by a full or partial event ID
   idempotency list evt_1Nv0FGQ9
 
-  # see why events have failed
+  # See why events have failed
   idempotency list --failed --since 3d
   idempotency list --dead --error "unsupported currency"
 
-  # print the IDs of the events that need a redelivery
+  # Print the IDs of the events that need a redelivery
   idempotency list --failed --source github -n 100000 --json |
     jq -r '.[].event_id | split(" ")[0]'`,
 		Args: l.checkArgs,

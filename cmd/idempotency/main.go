@@ -23,6 +23,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
@@ -86,16 +87,10 @@ func newRoot(stdout io.Writer, out *bufio.Writer) *cobra.Command {
 		Long: `Manage the idempotency keys of a GORM application: run migrations, look up
 events, retry or cancel messages, delete expired keys and test endpoints.
 
-Specify the application's database with --dsn or ` + dsnEnv + `:
+Specify the application's database with --dsn or ` + dsnEnv + `. If you set
+Config.Table, pass that name as --table (default "` + store.DefaultTable + `").
 
-  PostgreSQL      postgres://user:password@host:5432/shop
-  MySQL, MariaDB  mysql://user:password@host:3306/shop
-  SQLite          shop.db, sqlite:shop.db or file:shop.db
-
-You can also use the DSN that you pass to GORM or goose. To create a SQLite
-file, run "migrate up --create".
-
-Durations have the units ms, s, m (minutes), h, d and w: 10m, 30d, 1d12h.
+Durations have the units ms, s, m (minutes), h, d and w: 10m, 1.5d, 1d12h.
 
 Exit codes:
   0    success
@@ -133,7 +128,8 @@ Exit codes:
 		newStats(),
 		newVersion(),
 	)
-	fitHelp(root)
+	root.AddCommand(helpTopics()...)
+	layOutHelp(root)
 	return root
 }
 
@@ -155,18 +151,6 @@ func isFinding(err error) bool {
 
 // errFindings is returned by a command that has checked the table and printed its problems.
 var errFindings = errors.New("the health check failed: see the findings")
-
-// helpWidth is the maximum number of columns in a line of help.
-const helpWidth = 80
-
-// fitHelp wraps the flag descriptions of root and its subcommands at helpWidth, and shortens cobra's footer to fit.
-func fitHelp(root *cobra.Command) {
-	replacer := strings.NewReplacer(
-		".FlagUsages ", fmt.Sprintf(".FlagUsagesWrapped %d ", helpWidth),
-		"for more information about a command.", "for help on a command.",
-	)
-	root.SetUsageTemplate(replacer.Replace(root.UsageTemplate()))
-}
 
 // flagPrefix matches the part of an argument such as "--dsn=value" that precedes the value.
 var flagPrefix = regexp.MustCompile(`^-+[\w-]+=`)

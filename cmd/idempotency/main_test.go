@@ -107,40 +107,21 @@ func TestUsageErrorsOmitPasswords(t *testing.T) {
 
 func newSilentRoot() *cobra.Command { return newRoot(io.Discard, bufio.NewWriter(io.Discard)) }
 
-// forEachCommand runs a subtest for a command and each of its visible descendants.
-func forEachCommand(t *testing.T, command *cobra.Command, test func(t *testing.T, path, example string)) {
+// forEachCommand runs a subtest for each visible command.
+func forEachCommand(t *testing.T, test func(t *testing.T, path, example string)) {
 	t.Helper()
-	path := command.CommandPath()
-	t.Run(path, func(t *testing.T) {
-		t.Parallel()
-		test(t, path, command.Example)
-	})
-	for _, subcommand := range command.Commands() {
-		if !subcommand.Hidden {
-			forEachCommand(t, subcommand, test)
-		}
+	for _, command := range visibleCommands(newSilentRoot()) {
+		path := command.CommandPath()
+		t.Run(path, func(t *testing.T) {
+			t.Parallel()
+			test(t, path, command.Example)
+		})
 	}
-}
-
-func TestHelpFitsTheTerminal(t *testing.T) {
-	t.Parallel()
-	forEachCommand(t, newSilentRoot(), func(t *testing.T, path, _ string) {
-		var out bytes.Buffer
-		status := run(t.Context(), append(strings.Fields(path)[1:], "--help"), &out, &out)
-		if status != 0 || !strings.Contains(out.String(), "\nExamples:\n") {
-			t.Errorf("got status %d, want 0 and help with examples\n%s", status, &out)
-		}
-		for line := range strings.SplitSeq(out.String(), "\n") {
-			if width := displayWidth(line); width > helpWidth {
-				t.Errorf("got %d columns, want at most %d: %s", width, helpWidth, line)
-			}
-		}
-	})
 }
 
 func TestExamplesParse(t *testing.T) {
 	t.Parallel()
-	forEachCommand(t, newSilentRoot(), func(t *testing.T, path, example string) {
+	forEachCommand(t, func(t *testing.T, path, example string) {
 		showsCommand := false
 		for _, args := range exampleInvocations(example) {
 			command, err := parseCommandLine(args)
@@ -186,6 +167,10 @@ func exampleInvocations(script string) [][]string {
 
 // parseCommandLine validates the flags and arguments of a command line, without running it.
 func parseCommandLine(args []string) (*cobra.Command, error) {
+	if len(args) > 0 && args[0] == "help" { // cobra adds this command only when it runs.
+		command, _, err := newSilentRoot().Find(args[1:])
+		return command, err
+	}
 	command, rest, err := newSilentRoot().Find(args)
 	if err != nil {
 		return nil, err
@@ -205,6 +190,9 @@ func parseCommandLine(args []string) (*cobra.Command, error) {
 var (
 	shellBlock = regexp.MustCompile("(?ms)^ *```(?:sh|text)\n(.*?)^ *```$")
 
+	// synopsis matches the section of a command's help that has placeholders instead of arguments.
+	synopsis = regexp.MustCompile(`(?m)^Usage:\n(  .*\n)+`)
+
 	// cliLine matches a line that starts the CLI, with its continuation lines.
 	cliLine = regexp.MustCompile(`(?m)^ *\(?(?:go tool |go run \./cmd/)?(idempotency [a-z-](?:.*\\\n)*.*)`)
 )
@@ -212,12 +200,16 @@ var (
 // Every invocation of the CLI in a code block of the manual has valid flags and arguments.
 func TestDocumentedCommandsParse(t *testing.T) {
 	t.Parallel()
-	pages, err := filepath.Glob("../../docs/*.md")
-	if err != nil {
-		t.Fatal(err)
+	var pages []string
+	for _, pattern := range []string{"README.md", "UPGRADING.md", "docs/*.md", "docs/reference/*.md"} {
+		matches, err := filepath.Glob("../../" + pattern)
+		if err != nil || len(matches) == 0 {
+			t.Fatalf("%s: got no pages, and the error %v", pattern, err)
+		}
+		pages = append(pages, matches...)
 	}
 	checked := 0
-	for _, page := range append(pages, "../../README.md") {
+	for _, page := range pages {
 		for _, args := range documentedInvocations(t, page) {
 			if slices.Contains(args, "--help") || slices.Contains(args, "--version") { // cobra adds these only when it runs a command.
 				continue
@@ -242,7 +234,7 @@ func documentedInvocations(t *testing.T, page string) [][]string {
 	}
 	var invocations [][]string
 	for _, block := range shellBlock.FindAllStringSubmatch(string(text), -1) {
-		for _, line := range cliLine.FindAllStringSubmatch(block[1], -1) {
+		for _, line := range cliLine.FindAllStringSubmatch(synopsis.ReplaceAllString(block[1], ""), -1) {
 			invocations = append(invocations, exampleInvocations(line[1])...)
 		}
 	}

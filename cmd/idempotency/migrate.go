@@ -40,10 +40,13 @@ func newMigrate() *cobra.Command {
 		Use:   "migrate",
 		Short: "Apply, inspect or export the schema migrations",
 		Long: `Apply, inspect or export the migrations that create the idempotency_keys table
-and the failures table. With --inbox, they also create the inbox table.
+and the failures table. If your application uses goose, add them to its
+migrations with "export". Otherwise, apply them with "up".
 
-If your application uses goose, add them to its migrations with "export".
-Otherwise, apply them with "up".`,
+If you use the inbox, pass --inbox to every subcommand.
+
+Without a subcommand, this prints help and exits with code 0, so a deploy script
+must run "migrate up".`,
 		Example: `  idempotency migrate export db/migrations --new --dialect postgres
   idempotency migrate up --dsn postgres://user@localhost:5432/shop`,
 		Args: cobra.NoArgs,
@@ -182,7 +185,8 @@ func (m *migrator) newSQL() *cobra.Command {
 		Use:   "sql",
 		Short: `Print the SQL that "up" would run`,
 		Long: `Print the SQL that "up" would run on a new database. This command does not
-connect to a database.`,
+connect to a database. The script is safe to run twice. Make your tool stop at
+the first error.`,
 		Example: `  idempotency migrate sql | psql -v ON_ERROR_STOP=1 "$DATABASE_URL"
   idempotency migrate sql --dialect sqlite | sqlite3 -bail shop.db`,
 		Args: cobra.NoArgs,
@@ -213,16 +217,13 @@ func (m *migrator) newDown() *cobra.Command {
 	command := &cobra.Command{
 		Use:   "down",
 		Short: "Roll back the latest migration",
-		Long: `Roll back the latest migration, after asking for confirmation.
+		Long: `Roll back the latest migration, after asking for confirmation. This is meant for
+development. The first run drops the failures table. The second drops the
+idempotency_keys table with every key, so redelivered events are reprocessed.
 
-Rolling back migration 2 drops the failures table and keeps the keys. On
-PostgreSQL, migrations 2 and 3 are rolled back together.
-
-Rolling back migration 1 drops the idempotency_keys table with every key, so
-redelivered events are reprocessed.
-
-With --inbox, migration 1001 is rolled back first. That drops the inbox table,
-and fails while the table has a pending message or a dead letter.`,
+With --inbox, the inbox table is dropped before those. That fails while it has a
+pending message or a dead letter. To remove only the inbox, run the command only
+once: a second run drops the failures table, even with --inbox.`,
 		Example: `  idempotency migrate down --dsn postgres://user@localhost:5432/development`,
 		Args:    cobra.NoArgs,
 		PreRun:  func(*cobra.Command, []string) { m.access = connect.ReadWrite },
@@ -419,11 +420,14 @@ func (m *migrator) newValidate() *cobra.Command {
 PostgreSQL, this requires no privileges on the table.
 
 A missing index or failures table is a warning, because events can be processed
-without them. The exit code is 2 if the keys table is missing or unusable, or if
-there is such a warning and --strict is set. It is 1 if the schema cannot be
-read. A warning about an ambiguous search path does not change the exit code.
+without them. An ambiguous search path is only a warning, even with --strict.
 
-With --inbox, the exit code is also 2 if the inbox table is missing or unusable.`,
+Exit codes:
+  0  the schema is usable
+  1  the schema cannot be read
+  2  the keys table is missing, outdated or unsafe;
+     with --inbox, the inbox table is missing or unsafe;
+     with --strict, an index or the failures table is missing`,
 		Example: `  idempotency migrate validate --strict
   idempotency migrate validate --table app.event_keys`,
 		Args: cobra.NoArgs,
@@ -488,7 +492,11 @@ func (m *migrator) newExport() *cobra.Command {
 Commit the files and apply them with "goose up".
 
 For a project that does not have the tables yet, --new writes a single file.
-That file fails without changing anything if one of the tables exists.
+That file fails without changing anything if one of the tables exists. Without
+--new, there is a file for each migration, and existing keys are kept.
+
+The files continue the directory's sequential or timestamp numbering, and you
+can rename them. Rolling back the first file drops every key.
 
 Migrations that were exported before are skipped, so run this command again
 after each upgrade of the library. It does not connect to a database.`,

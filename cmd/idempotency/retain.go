@@ -20,13 +20,15 @@ func newRetain() *cobra.Command {
 	command := &cobra.Command{
 		Use:   "retain --source NAME --retention AGE",
 		Short: "Change the retention of a source's existing keys",
-		Long: `Change the retention of a source's existing keys.
+		Long: `Change the retention of a source's existing keys: each expires at its claim time
+plus AGE. New keys still get the retention in the application's Config, so
+change that too.
 
-Each key's expiry time is set to its claim time plus AGE. The change applies to
-every sweeper, except that one with a longer explicit retention keeps the keys
-for that long. New keys still get the retention in the application's Config.
+The change applies to every sweeper, except that one with a longer explicit
+retention keeps the keys for that long.
 
-Keys are updated in small batches. It is safe to interrupt and rerun this.`,
+Keys are updated in small batches, and in-flight keys are skipped. It is safe to
+interrupt and rerun this.`,
 		Example: `  idempotency retain --source adyen --retention 60d`,
 		Args:    cobra.NoArgs,
 		PreRun: func(*cobra.Command, []string) {

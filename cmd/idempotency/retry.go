@@ -14,27 +14,27 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-var retryHelp = `Retry messages of the inbox after you have fixed the cause: dead letters, and
-messages that are waiting for their next attempt. The application's workers
-process them, each event exactly once. This command runs no handler. If an event
-has several payloads, processing one deletes the dead letters of the others.
+const retryHelp = `Retry the inbox's dead letters and waiting messages, after you have fixed the
+cause. Each gets all of its attempts again. The application's workers process
+them, so Inbox.Run must be running.
 
-` + selectionHelp(lastFailure) + `
+Each event is processed once, even if it is retried twice or redelivered. If it
+has several payloads, processing one deletes the dead letters of the others.
 
 An event that failed outside the inbox has no stored payload. Have its webhook
 provider, queue or client send the event again.
 
 A message is skipped if its idempotency key may have expired, because its event
 could be processed twice. Check that it was never processed, and pass --force.
+For one event, --force also ends the reservation of a killed worker. If that
+worker is in fact running, an external call may be made twice.
 
-For one event, --force also ends a worker's reservation. Use it if that worker
-was killed. If it is still running, an external call may be made twice.
+If the workers are slower than --rate, new messages of the same source wait
+behind the retried ones. To change the rate of an earlier retry, repeat it.
 
---rate limits how fast the messages become due. If the workers are slower than
-that, new messages of the same source wait behind them. To change the rate of an
-earlier retry, repeat it.
+The exit code is 1 if no message matches, or if one needs --force.
 
-The exit status is 1 if no message matches, or if one needs --force.`
+` + selectionHelp
 
 // resendAdvice explains how to retry an event whose payload is not stored.
 const resendAdvice = "Fix the cause, then have the webhook provider, queue or client send the event again, " +
@@ -58,11 +58,11 @@ func newRetry(stdout io.Writer) *cobra.Command {
 		Long:    retryHelp,
 		Example: `  idempotency retry github 72d3162e-cc78-11e3-81ab-4c9367dc0958
 
-  # count the messages that a bug has affected, then retry them
+  # Count the messages that a bug has affected, then retry them
   idempotency retry --since 2h --error "nil pointer" --dry-run
   idempotency retry --since 2h --error "nil pointer"
 
-  # in a script
+  # In a script
   idempotency retry --source github --yes --json`,
 		RunE: r.withDB(r.run),
 	}

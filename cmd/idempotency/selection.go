@@ -19,17 +19,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-// selectionHelp returns the part of the help that retry, cancel and discard share.
-func selectionHelp(clock eventTime) string {
-	return `Specify one event as for "idempotency show", or select events with --source,
---since, --until and --error. An event must match all of these flags. To select
-every event, pass --all. TIME is as for "idempotency list", and applies to the
-` + string(clock) + `.
-
-The command prints the count and the most frequent errors, and asks for
-confirmation; in a script, pass --yes. It omits the events whose ` + string(clock) + `
-is after the count. It works in batches. If it is interrupted, run it again.`
-}
+// selectionHelp is the part of the help that retry, cancel and discard share.
+const selectionHelp = `For selections and their confirmation, see "idempotency help filters".`
 
 // eventTime names the time of an event to which --since and --until apply.
 type eventTime string

@@ -21,17 +21,17 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-const serveHelp = `Serve a web UI for looking up events, and for recovering those that have failed.
-Press Ctrl-C to stop it.
+const serveHelp = `Serve a web UI for looking up events and recovering those that have failed, and
+print its URL. The UI has no authentication: anyone who can reach it can read
+event IDs and stored responses. Press Ctrl-C to stop it.
 
-The UI is read-only unless you pass --allow-actions, which allows retrying,
-cancelling and discarding. It hides the payloads of inbox messages unless you
-pass --show-payloads. Their errors may quote a payload, so they need that flag
-too if the UI listens beyond loopback.
+By default, the UI is read-only, hides payloads, and listens on a free port of
+127.0.0.1. The errors of inbox messages may quote a payload, so beyond loopback
+they need --show-payloads too.
 
-The UI has no authentication: anyone who can reach its address can use it. By
-default it listens on a free port of 127.0.0.1. To share it with a team, mount a
-handler of package tickets in your application's admin area.
+To share the UI with a team, mount a handler of package tickets in your
+application. That package's documentation describes the pages and actions:
+https://pkg.go.dev/github.com/gorm-idempotency/idempotency/tickets
 
 ` + proxyAdvice
 
@@ -57,10 +57,10 @@ func newServe() *cobra.Command {
 		Long:  serveHelp,
 		Example: `  idempotency serve --dsn postgres://user@localhost:5432/shop
 
-  # Use a fixed port.
+  # Use a fixed port
   idempotency serve --listen 8090
 
-  # Inspect dead letters, and retry or discard them.
+  # Inspect dead letters, and retry or discard them
   idempotency serve --allow-actions --show-payloads`,
 		Args:   cobra.NoArgs,
 		PreRun: s.prepare,

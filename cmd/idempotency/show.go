@@ -21,27 +21,27 @@ The state is processed, in flight, failed, pending or dead letter. The last two
 belong to the inbox.
 
 ID is the stored event ID, or the ID that the webhook provider or API client
-uses. For some sources, the stored ID has more parts:
+uses. Without SOURCE, all sources are searched (see "idempotency help limits").
+For some sources, the stored ID has more parts:
 
   github  DELIVERY_GUID HOOK_ID
   slack   EVENT_ID APP_ID
   http    METHOD PATH "OWNER" IDEMPOTENCY_KEY
   grpc    METHOD "CALLER" IDEMPOTENCY_KEY
 
-If one stored ID matches, show prints that event. If several match, it prints
-the command for each and exits with status 1.
+If the ID arrived with different payloads, the others are listed under "also".
 
-Without SOURCE, all sources are searched. If several have exactly this ID, show
-lists them, or with --json prints one object for each.
+Only pending messages and dead letters have a payload. On a terminal, --payload
+prints its URL, headers and first 64 KiB. A file or a pipe gets only the body,
+byte for byte, including control characters; for several messages, add --json.
 
-The exit status is 0 if the event was processed, and 1 if it was not found or
-is in another state. With --json and an exact stored ID, every state exits with
-status 0: check "state". With --body, the status is 2 if the payload does not
-match.
+Exit codes:
+  0  the event was processed, or --payload printed a payload
+  1  it is in another state or was not found, or several stored IDs match
+  2  the payload of --body does not match
 
---payload shows the payload of a pending message or dead letter, and then exits
-with status 0. If the output is a file or a pipe, it is only the body, byte for
-byte.`
+An exact stored ID exits with 0 in every state if several sources have it, or
+with --json: check "state".`
 
 // showCommand is the state of the show command.
 type showCommand struct {
@@ -72,13 +72,13 @@ func (s *showCommand) command() *cobra.Command {
 		Long:  showHelp,
 		Example: `  idempotency show evt_1Nv0FGQ9RKHgCVdK
 
-  # find a GitHub delivery by its GUID
+  # Find a GitHub delivery by its GUID
   idempotency show github 72d3162e-cc78-11e3-81ab-4c9367dc0958
 
-  # save the payload of a dead letter
+  # Save the payload of a dead letter
   idempotency show stripe evt_1Nv0FGQ9RKHgCVdK --payload > event.json
 
-  # check whether a payload would be rejected as a mismatch
+  # Check whether a payload would be rejected as a mismatch
   idempotency show stripe evt_1Nv0FGQ9RKHgCVdK --body event.json`,
 		Args: s.checkArgs,
 		RunE: s.withDB(s.run),

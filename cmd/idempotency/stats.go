@@ -26,14 +26,17 @@ func newStats() *cobra.Command {
 	command := &cobra.Command{
 		Use:   "stats",
 		Short: "Count keys, failures and messages per source",
-		Long: `Show the number of keys per source, and their disk usage. Then show each
-source's unresolved failures, pending messages and dead letters, with the age
-of the oldest, and how many of the pending messages are failing. It stops
-counting messages at about 100,000, and marks a lower bound with "+".
+		Long: `Show the number of keys per source, and their disk usage. Then count each
+source's unprocessed events, with the age of the oldest.
 
-On PostgreSQL, this reads at most about 128 MiB of keys. For a larger table
-their counts are estimates, and a source with few keys may be missing. On MySQL
-and SQLite it counts every key, so it takes longer as the table grows.`,
+FAILED excludes dead letters, whereas "list --failed" includes them.
+
+  FAILED   events that failed outside the inbox; age since the first failure
+  PENDING  messages that the inbox will process or retry; age since the receipt
+  DEAD     dead letters; age since the last attempt
+
+The figures of a table that cannot be read are "?". For large tables, see
+"idempotency help limits".`,
 		Example: `  idempotency stats --dsn postgres://user@localhost:5432/shop`,
 		Args:    cobra.NoArgs,
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {

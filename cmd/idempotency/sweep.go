@@ -31,28 +31,28 @@ func newSweep(out *bufio.Writer) *cobra.Command {
 		Short: "Delete expired keys",
 		Long: `Delete the expired keys of all sources, in small batches.
 
-Each key stores its expiry time. --retention and --source set a minimum age:
-they can keep keys longer, but never delete them earlier. Pass the values of the
-application's Config.Retention and Config.Sources. The sweep reports if they
-keep expired keys, and --dry-run counts those. To shorten the retention of
-existing keys, use "idempotency retain".
+Each key stores its expiry time. --retention and --source set a minimum age for
+this sweep: they can keep keys longer, but never delete them earlier. The CLI
+cannot read the application's Config, so pass its Retention and Sources. To
+shorten the retention of existing keys, use "idempotency retain".
 
---source sets the minimum age for one source; the others are still swept.
-HORIZON is how long the provider retries. AGE must be longer than that.
+With --source, the other sources are still swept. HORIZON is how long the
+provider retries, and AGE must be longer than that.
 
-Keys without an expiry time require --retention. If you omit it, they are kept,
-and the exit code is 1.
+Keys without an expiry time are deleted at the minimum age. Without --retention,
+they are kept, and the exit code is 1.
 
 If another sweeper or a long transaction holds a lock, the sweep stops with exit
-code 0. After Ctrl-C, it prints how many keys it deleted.
+code 0. During a long MySQL backup, prefer Sweeper.Run: each sweep of the CLI
+rereads the index entries of all keys deleted since the backup began.
 
 With --watch, it sweeps every --interval, and exits with code 0 on Ctrl-C or
 SIGTERM. It continues after errors, unless the table is missing or unusable.`,
-		Example: `  # Count the expired keys without deleting them; this reads the whole table
-  idempotency sweep --dry-run
-
-  # Sweep once, for example from cron with DATABASE_URL set
+		Example: `  # Sweep once, for example from cron with DATABASE_URL set
   idempotency sweep
+
+  # Count the expired keys without deleting them; this reads the whole table
+  idempotency sweep --dry-run
 
   # Keep keys for at least 30 days, and Stripe's for at least 45
   idempotency sweep --retention 30d --source stripe=45d/30d
@@ -96,7 +96,7 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 	a.addRetentionAndSourceFlags(command)
 	a.addJSONFlag(command)
 	flags := command.Flags()
-	flags.Lookup("retention").Usage = "keep keys for at least this `AGE`, such as 30d; never deletes a key before it expires"
+	flags.Lookup("retention").Usage = "keep keys for at least this `AGE`, such as 30d"
 	flags.Lookup("source").Usage = "keep one source's keys for at least AGE, as `NAME=AGE[/HORIZON]` (repeatable)"
 	flags.BoolVarP(&yes, "yes", "y", false, "accept a short retention without confirmation")
 	flags.BoolVar(&dryRun, "dry-run", false, "count expired keys without deleting them")

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -178,13 +179,14 @@ func TestSweepYieldsToAnotherSweeper(t *testing.T) {
 func TestSweepWithDocumentedPrivileges(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		document, err := os.ReadFile("../../docs/cli.md")
+		document, err := os.ReadFile("../../docs/reference/schema.md")
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, privileges, _ := strings.Cut(string(document), "\n## Privileges\n")
-		_, privileges, _ = strings.Cut(privileges, "```sql\n")
-		privileges, _, _ = strings.Cut(privileges, "```")
+		privileges := regexp.MustCompile("CREATE ROLE keys_operator[^`]*").FindString(string(document))
+		if privileges == "" {
+			t.Fatal("the page does not create the role keys_operator")
+		}
 		dsn := testdb.Of(t).DSN(t)
 		role := fmt.Sprint("operator_", os.Getpid()) // Roles are shared by the whole server.
 		runSteps(t, dsn, []step{
