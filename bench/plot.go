@@ -34,8 +34,8 @@ var panels = []struct {
 	databases []string
 	left      int
 }{
-	{title: "Same machine", condition: local, databases: plottedDatabases, left: 200},
-	{title: "Network, 0.5 ms round trip", condition: network, databases: plottedDatabases[:4], left: 560},
+	{title: "Same machine", condition: localDurable, databases: plottedDatabases, left: 200},
+	{title: "Network, 0.5 ms round trip", condition: networkDurable, databases: plottedDatabases[:4], left: 560},
 }
 
 // plottedDatabases lists the servers first.
@@ -118,7 +118,7 @@ func draw(p page) (string, error) {
 		rect(x, legendTop, 14, 14, bar.class)
 		text(x+20, legendTop+12, "", bar.title)
 	}
-	text(panels[1].left, legendTop+12, "small", "Commits do not wait for the disk.")
+	text(panels[1].left, legendTop+12, "small", "Commits wait for the disk.")
 	svg.WriteString("</svg>\n")
 	return svg.String(), nil
 }

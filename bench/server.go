@@ -129,7 +129,7 @@ func (e *orderCounter) check(counted pgx.Row) error {
 
 // tableStats describes a filled table.
 type tableStats struct {
-	// bytes is the size per key.
+	// bytes is the size per key, including indexes.
 	bytes float64
 	// hot is the percentage of updates that stayed on their row's page and touched no index.
 	hot float64
@@ -141,7 +141,7 @@ func (d *database) storage(names string, keys int) (s tableStats, err error) {
 	const limit = 30 * time.Second
 	for began := time.Now(); time.Since(began) < limit; time.Sleep(10 * time.Millisecond) {
 		var updates float64
-		err := d.pool.QueryRow(context.Background(), `SELECT sum(pg_table_size(relid)) / $2::float8, sum(n_tup_upd)::float8,
+		err := d.pool.QueryRow(context.Background(), `SELECT sum(pg_total_relation_size(relid)) / $2::float8, sum(n_tup_upd)::float8,
 			100 * sum(n_tup_hot_upd) / greatest(sum(n_tup_upd), 1)::float8 FROM pg_stat_user_tables WHERE relname LIKE $1`, names, keys).
 			Scan(&s.bytes, &updates, &s.hot)
 		if err != nil || updates >= float64(keys) {
