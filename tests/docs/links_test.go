@@ -13,7 +13,7 @@ import (
 var (
 	link = regexp.MustCompile(`\]\(([^)\s#]*)#?([^)\s]*)\)`)
 
-	// pageReference matches a page of the manual in a comment or a message, such as docs/reference/cli.md#web-ui.
+	// pageReference matches a page of the manual in a comment or a message, such as docs/operations.md#web-ui.
 	pageReference = regexp.MustCompile(`\b(docs/[a-z/-]+\.md)(?:#([a-z-]+))?`)
 )
 

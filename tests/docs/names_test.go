@@ -19,6 +19,9 @@ var (
 	testName = regexp.MustCompile(`^(Test|Fuzz|Benchmark|Example)[A-Z]\w*$`)
 	goName   = regexp.MustCompile(`^(\w+\.)*[A-Z]\w*[a-z]\w*(\(.*\))?$`)
 	testFunc = regexp.MustCompile(`(?m)^func ([A-Z]\w+)\(`)
+
+	referenceLink = regexp.MustCompile("(\\[`[^`]+`\\])[^(:]")
+	godocURL      = regexp.MustCompile(`https://pkg\.go\.dev/github\.com/gorm-idempotency/[^\s)]+`)
 )
 
 // Every file, test and exported name that the documents mention exists.
@@ -45,22 +48,19 @@ func TestDocsNamesExist(t *testing.T) {
 	}
 }
 
-// The documents mention every exported error, configuration field and option, except the deprecated ones.
-func TestDocsAreComplete(t *testing.T) {
+// Every link into the godoc is defined, and leads to an existing package or name.
+func TestGodocLinksResolve(t *testing.T) {
 	t.Parallel()
-	texts := documents(t)
-	required := map[string]*regexp.Regexp{
-		"docs/handlers.md":      regexp.MustCompile(`^idempotency\.(Err\w+|\w+Error)$`),
-		"docs/configuration.md": regexp.MustCompile(`^idempotency\.(?:(?:Config|SourceConfig|Observation|Digest)\.([A-Z]\w+)|(With[A-Z]\w+))$`),
-	}
-	for name := range exportedNames(t) {
-		if strings.Contains(name, "ForeignWrite") { // deprecated
-			continue
+	names := exportedNames(t)
+	for file, text := range documents(t) {
+		for _, match := range referenceLink.FindAllStringSubmatch(text, -1) {
+			if !strings.Contains(text, "\n"+match[1]+": https://") {
+				t.Errorf("%s: the link %s has no definition", file, match[1])
+			}
 		}
-		unqualified := name[strings.LastIndex(name, ".")+1:]
-		for file, pattern := range required {
-			if pattern.MatchString(name) && !strings.Contains(texts[file], "`"+unqualified+"`") {
-				t.Errorf("%s does not mention %s", file, name)
+		for _, url := range godocURL.FindAllString(text, -1) {
+			if name := strings.Replace(path.Base(url), "#", ".", 1); !names[name] {
+				t.Errorf("%s: the godoc has no %s", file, name)
 			}
 		}
 	}

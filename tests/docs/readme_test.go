@@ -3,6 +3,7 @@
 package docs
 
 import (
+	"fmt"
 	"net"
 	"os"
 	"os/exec"
@@ -10,70 +11,227 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
-func firstGoBlock(t *testing.T, document string) string {
-	t.Helper()
-	return regexp.MustCompile("(?s)```go\n(.*?)```").FindStringSubmatch(documents(t)[document])[1]
+const (
+	documentedAddress = "localhost:8080"
+	lastLineOfRun     = "\treturn http.ListenAndServe("
+	inboxPackage      = "github.com/gorm-idempotency/idempotency/inbox"
+)
+
+// TestReadmeMainPath in tests/stores runs the quick start's migration commands.
+func TestQuickStart(t *testing.T) {
+	t.Parallel()
+	q := newQuickStart(t)
+	_, err := idempotency.Do(q.db, "old", "evt_0", nil, func(*gorm.DB) error { return nil })
+	requireNoError(t, err)
+	gormtest.AgeKeys(t, q.db, 31*24*time.Hour)
+
+	q.start()
+	for range 2 {
+		response := q.shell(printed(t, "README.md", "curl "))
+		if !strings.Contains(documents(t)["README.md"], "Both responses are `"+response+"`") {
+			t.Errorf("got the response %q, which the README does not show", response)
+		}
+	}
+	q.waitForRows(1, "orders")
+	q.waitForRows(0, "idempotency_keys WHERE source = 'old'")
+	q.runTests()
 }
 
-func requireInComment(t *testing.T, file, example string) {
-	t.Helper()
-	text, err := os.ReadFile(file)
-	requireNoError(t, err)
-	if !strings.Contains(regexp.MustCompile(`(?m)^//\t?`).ReplaceAllString(string(text), ""), example) {
-		t.Errorf("%s does not contain this example:\n%s", file, example)
+func TestGuideExtendsTheQuickStart(t *testing.T) {
+	t.Parallel()
+	q := newQuickStart(t)
+	q.addToRun("docs/getting-started.md", "webhook.Stripe")
+	q.addToRun("docs/http-middleware.md", "webhook.IdempotencyKey")
+	q.tests = withImports(t, q.tests, "context", "errors", "fmt", "time", "gorm.io/gorm", inboxPackage)
+	for _, test := range []string{"TestDuplicateIsReplayed", "TestCrashes", "TestReceiptIsRetried"} {
+		q.tests += printed(t, "docs/testing.md", test)
+	}
+
+	q.start()
+	q.shell(printed(t, "docs/getting-started.md", "idempotency deliver"))
+	q.waitForRows(1, "payments")
+	request := printed(t, "docs/http-middleware.md", "curl ")
+	q.shell(request)
+	if response := q.shell(request); !strings.Contains(response, "Idempotent-Replayed: true") {
+		t.Errorf("the second response is not a replay:\n%s", response)
+	}
+	q.waitForRows(1, "orders")
+	q.runTests()
+}
+
+func TestInboxPageExtendsTheQuickStart(t *testing.T) {
+	t.Parallel()
+	const page = "docs/inbox.md"
+	q := newQuickStart(t)
+	gormtest.MigrateInbox(t, q.db)
+	q.program = withImports(t, q.program, "sync", "time", inboxPackage)
+	q.program = insertBefore(t, q.program, "\tmux := ", printed(t, page, "inbox.New"))
+	q.addToRun(page, "in.Webhook")
+	q.addToRun(page, "in.HandleExternal")
+	q.addToRun(page, "in.Run")
+	q.program = insertBefore(t, q.program, "eventID string", "in *inbox.Inbox, ")
+	q.program = insertBefore(t, q.program, "r.PathValue", "in, ")
+	q.program = insertBefore(t, q.program, "return idempotency.Respond", printed(t, page, "in.Add"))
+	q.tests = withImports(t, q.tests, inboxPackage)
+	q.tests = insertBefore(t, q.tests, "claim.Answers", printed(t, page, "claim.Add"))
+	q.tests = insertBefore(t, q.tests, `"evt_1", []byte`, "in, ")
+
+	q.start()
+	q.shell(printed(t, "README.md", "curl "))
+	q.waitForRows(1, "idempotency_keys WHERE source = 'receipt'")
+	q.shell("idempotency deliver http://" + documentedAddress + "/webhooks/github --sender github")
+	q.waitForRows(0, "idempotency_keys_inbox")
+	q.waitForRows(2, "orders")
+	q.runTests()
+}
+
+func TestPackageCommentsHaveTheManualsExamples(t *testing.T) {
+	t.Parallel()
+	endpoint := regexp.MustCompile(`(?s)endpoint := .*`).FindString(printed(t, "docs/getting-started.md", "endpoint := "))
+	normalize := func(text string) string { return strings.Join(strings.Fields(strings.ReplaceAll(text, "//", "")), " ") }
+	for file, example := range map[string]string{"doc.go": printed(t, "README.md", "Idempotent("), "webhook/webhook.go": endpoint} {
+		source, err := os.ReadFile(filepath.Join(root, file))
+		requireNoError(t, err)
+		if !strings.Contains(normalize(string(source)), normalize(example)) {
+			t.Errorf("%s does not contain this example:\n%s", file, example)
+		}
 	}
 }
 
-func TestPackageCommentHasTheReadmeExample(t *testing.T) {
-	t.Parallel()
-	requireInComment(t, root+"/doc.go", firstGoBlock(t, "README.md"))
+// quickStart is the README's application, on a migrated database.
+type quickStart struct {
+	t       *testing.T
+	db      *gorm.DB
+	dsn     string
+	dir     string
+	address string
+	program string // main.go
+	tests   string // main_test.go
 }
 
-// The getting-started program starts on an empty database, and processes a repeated event once.
-func TestDocsFirstProgram(t *testing.T) {
-	t.Parallel()
+func newQuickStart(t *testing.T) *quickStart {
+	t.Helper()
 	testpg.Require(t)
-	program := firstGoBlock(t, "docs/getting-started.md")
-	endpoint := strings.ReplaceAll(regexp.MustCompile(`(?s)\tendpoint := .*?, endpoint\)\n`).FindString(program), "\n\t", "\n")[1:]
-	requireInComment(t, root+"/webhook/webhook.go", endpoint)
-
-	listener, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "localhost:0")
-	requireNoError(t, err)
-	address := listener.Addr().String()
-	requireNoError(t, listener.Close())
-	dir := t.TempDir()
 	dsn := gormtest.DSN(t)
-	db := openDB(t, dsn)
-	mustExec(t, db, "DROP TABLE idempotency_keys, idempotency_keys_failures, idempotency_goose_version")
-	file := filepath.Join(dir, "main.go")
-	requireNoError(t, os.WriteFile(file, []byte(strings.ReplaceAll(program, "localhost:8080", address)), 0o600))
-	command := func(name string, args ...string) *exec.Cmd {
-		c := exec.CommandContext(t.Context(), name, args...)
-		c.Dir = root
-		c.Stderr = os.Stderr
-		c.Env = append(os.Environ(), "DATABASE_URL="+dsn, "IDEMPOTENCY_SECRET=whsec_1")
-		return c
+	q := &quickStart{
+		t:       t,
+		db:      openDB(t, dsn),
+		dsn:     dsn,
+		dir:     t.TempDir(),
+		program: printed(t, "README.md", "func main()"),
+		tests:   printed(t, "README.md", "func TestPlaceOrder"),
 	}
-	requireNoError(t, command("go", "build", "-ldflags=-s -w", "-o", filepath.Join(dir, "payments"), file).Run())
-	server := command(filepath.Join(dir, "payments"))
-	requireNoError(t, server.Start())
-	defer func() {
-		_ = server.Process.Kill()
-		_ = server.Wait()
-	}()
-	waitForListener(t, address)
-	delivered, err := command("go", "run", "./cmd/idempotency", "deliver", "http://"+address+"/webhooks/stripe", "--sender", "stripe").Output()
+	q.addToRun("README.md", "NewSweeper")
+	return q
+}
+
+func (q *quickStart) addToRun(page, text string) {
+	q.t.Helper()
+	q.program = insertBefore(q.t, q.program, lastLineOfRun, printed(q.t, page, text))
+}
+
+// start builds the program, and runs it on a free port until the test ends.
+func (q *quickStart) start() {
+	q.t.Helper()
+	listener, err := new(net.ListenConfig).Listen(q.t.Context(), "tcp", "localhost:0")
+	requireNoError(q.t, err)
+	q.address = listener.Addr().String()
+	binary := filepath.Join(q.dir, "shop")
+	q.run("go", "build", "-ldflags=-s -w", "-o", binary, q.save("main.go", q.program))
+	requireNoError(q.t, listener.Close())
+
+	server := q.command(binary)
+	requireNoError(q.t, server.Start())
+	q.t.Cleanup(func() { _ = server.Wait() }) // The end of the test's context kills it.
+	waitForListener(q.t, q.address)
+}
+
+func (q *quickStart) runTests() {
+	q.t.Helper()
+	q.run("go", "test", q.save("main.go", q.program), q.save("main_test.go", q.tests))
+}
+
+// shell runs documented commands against the program, with the checkout's CLI.
+func (q *quickStart) shell(script string) string {
+	q.t.Helper()
+	const cli = `idempotency() { go run ./cmd/idempotency "$@"; }` + "\n"
+	return q.run("sh", "-ec", cli+strings.ReplaceAll(script, documentedAddress, q.address))
+}
+
+func (q *quickStart) save(name, source string) string {
+	q.t.Helper()
+	file := filepath.Join(q.dir, name)
+	requireNoError(q.t, os.WriteFile(file, []byte(strings.ReplaceAll(source, documentedAddress, q.address)), 0o600))
+	return file
+}
+
+func (q *quickStart) run(name string, args ...string) string {
+	q.t.Helper()
+	output, err := q.command(name, args...).Output()
 	if err != nil {
-		t.Fatalf("deliver: %v\n%s", err, delivered)
+		q.t.Fatalf("%s %q: %v\n%s", name, args, err, output)
 	}
-	var payments int64
-	requireNoError(t, db.Table("payments").Count(&payments).Error)
-	if payments != 1 {
-		t.Errorf("got %d payments for one event, want 1\n%s", payments, delivered)
+	return string(output)
+}
+
+func (q *quickStart) command(name string, args ...string) *exec.Cmd {
+	command := exec.CommandContext(q.t.Context(), name, args...)
+	command.Dir = root
+	command.Stderr = q.t.Output()
+	command.Env = append(os.Environ(), "DATABASE_URL="+q.dsn, "IDEMPOTENCY_SECRET=whsec_1", "GITHUB_SECRET=whsec_1")
+	return command
+}
+
+// waitForRows waits until a table, with an optional WHERE clause, has a number of rows.
+func (q *quickStart) waitForRows(want int, from string) {
+	q.t.Helper()
+	deadline := time.Now().Add(time.Minute)
+	for {
+		var got int
+		requireNoError(q.t, q.db.Raw("SELECT count(*) FROM "+from).Scan(&got).Error)
+		if got == want {
+			return
+		}
+		if time.Now().After(deadline) {
+			q.t.Fatalf("%s: got %d rows, want %d", from, got, want)
+		}
+		time.Sleep(10 * time.Millisecond)
 	}
+}
+
+// printed returns the first code block of a page that contains a text.
+func printed(t *testing.T, page, text string) string {
+	t.Helper()
+	for _, block := range fencedBlock.FindAllStringSubmatch(documents(t)[page], -1) {
+		if strings.Contains(block[2], text) {
+			return block[2]
+		}
+	}
+	t.Fatalf("%s has no block with %q", page, text)
+	return ""
+}
+
+func insertBefore(t *testing.T, source, place, code string) string {
+	t.Helper()
+	if count := strings.Count(source, place); count != 1 {
+		t.Fatalf("got %d occurrences of %q, want 1:\n%s", count, place, source)
+	}
+	return strings.Replace(source, place, code+place, 1)
+}
+
+func withImports(t *testing.T, source string, paths ...string) string {
+	t.Helper()
+	for _, path := range paths {
+		source = insertBefore(t, source, "import (", fmt.Sprintf("import %q\n", path))
+	}
+	return source
 }

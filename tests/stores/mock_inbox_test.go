@@ -109,7 +109,7 @@ func TestMockAddWithBody(t *testing.T) {
 		expected := gormtest.Expect(mock).WithTable("event_keys").Add("mail", "1")
 		large := bytes.Repeat([]byte{0xff}, 1<<20)
 		for body, want := range map[string]any{"": nil, `{"b": 1, "a": 2}`: map[string]int{"a": 2, "b": 1}, string(large): large} {
-			if db.Name() == "mysql" && len(body) == len(large) { // docs/testing.md tells a test to expect this itself.
+			if db.Name() == "mysql" && len(body) == len(large) { // Add's godoc tells a test to expect this itself.
 				mock.ExpectQuery("SELECT @@max_allowed_packet").WillReturnRows(sqlmock.NewRows([]string{"limit"}).AddRow(64 << 20))
 			}
 			expected.WithBody(want).Succeeds()

@@ -93,7 +93,7 @@ func TestMockWebhook(t *testing.T) {
 	})
 }
 
-// These are the statements that docs/testing.md tells a test to expect itself.
+// These are the statements that the godoc of gormtest.Expect tells a test to expect itself.
 func TestMockHandlerUsesOuterHandleAfterError(t *testing.T) {
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		db, mock := gormtest.NewMockWith(t, d.dialector)

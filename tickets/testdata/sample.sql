@@ -6,7 +6,7 @@
 --
 -- Then, in a second terminal:
 --
---   chromium --headless --hide-scrollbars --window-size=1280,1513 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
+--   chromium --headless --hide-scrollbars --window-size=1240,848 --screenshot=docs/web-ui.png http://127.0.0.1:8090/
 
 -- Three days of events, with more of them around 14:00 UTC. The newest three show one ID of each source.
 WITH RECURSIVE tick(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM tick WHERE n < 20000),
@@ -44,14 +44,17 @@ FROM tick;
 
 -- Dead letters from an incident a few hours ago, and three messages that wait for their next attempt.
 WITH RECURSIVE tick(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM tick WHERE n < 33),
-message AS MATERIALIZED (SELECT n, datetime('now', (-5000 - 311 * n) || ' seconds') AS at, lower(hex(randomblob(16))) AS id FROM tick)
+message AS MATERIALIZED (
+  SELECT n, datetime('now', (CASE WHEN n <= 3 THEN 0 ELSE -5000 END - 311 * n) || ' seconds') AS at, lower(hex(randomblob(16))) AS id
+  FROM tick
+)
 INSERT INTO idempotency_keys_inbox
   (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, failed_at, safe_until, last_error, header, body)
 SELECT printf('%.8s-%.4s-%.4s-%.4s-%.12s', id, substr(id, 9), substr(id, 13), substr(id, 17), substr(id, 21)),
   CASE n % 4 WHEN 0 THEN 'github' ELSE 'shopify' END,
   randomblob(32),
-  CASE WHEN n <= 3 THEN datetime('now', '+2 hours') || '.000000' END,
-  FALSE, CASE WHEN n <= 3 THEN 14 ELSE 1 END, 0,
+  CASE WHEN n <= 3 THEN datetime('now', '+20 minutes') || '.000000' END,
+  FALSE, CASE WHEN n <= 3 THEN 5 ELSE 1 END, 0,
   at || '.000000', at || '.000000', datetime(at, '+30 days') || '.000000',
   CASE WHEN n <= 3 THEN 'context deadline exceeded' WHEN n % 4 = 0 THEN 'repository not found' ELSE 'unsupported currency "CHF"' END,
   CAST('' AS BLOB), CAST(printf('{"id":%d,"currency":"CHF","total_price":"49.00"}', 82000 + n) AS BLOB)

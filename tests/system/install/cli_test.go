@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-var shellBlock = regexp.MustCompile("(?ms)^```(?:sh|text)\n(.*?)^```$")
+var shellBlock = regexp.MustCompile("(?ms)^ *```(?:sh|text)\n(.*?)^ *```$")
 
 // documentedScript returns the first block of a page that contains a text.
 func documentedScript(t *testing.T, page, text string) string {
@@ -25,7 +25,10 @@ func documentedScript(t *testing.T, page, text string) string {
 	return ""
 }
 
-const installationPage = "docs/reference/recipes.md"
+const (
+	installationPage = "docs/reference/recipes.md"
+	getLibrary       = "go get " + rootModule + "\n"
+)
 
 var applicationImports = []string{"gorm.io/driver/postgres", "gorm.io/gorm"}
 
@@ -70,7 +73,7 @@ func TestInstallationAddsOneRequirement(t *testing.T) {
 	commit := shell{t: t, dir: repository}.run("git", "rev-parse", "main")
 	for name, script := range map[string]string{
 		"latest": documentedScript(t, "README.md", "@latest"),
-		"pinned": documentedScript(t, installationPage, "go get") + documentedScript(t, installationPage, "{{.Version}}"),
+		"pinned": getLibrary + documentedScript(t, "docs/migrations.md", "{{.Version}}"),
 		"clone":  "git clone " + fileURL(repository) + " ../idempotency\n" + documentedScript(t, "README.md", "-replace"),
 		"mirror": strings.Replace(documentedScript(t, installationPage, "GOPRIVATE"), "COMMIT", commit, 1),
 	} {
@@ -97,7 +100,7 @@ func TestInstallationAddsOneRequirement(t *testing.T) {
 func TestGoToolWorksOfflineInAVendoredProject(t *testing.T) {
 	t.Parallel()
 	user := newApplication(t, publish(t), moduleCache(t))
-	user.run("sh", "-ec", documentedScript(t, installationPage, "go get")+documentedScript(t, installationPage, "-tool"))
+	user.run("sh", "-ec", getLibrary+documentedScript(t, installationPage, "-tool"))
 	user.run("go", "mod", "vendor")
 	user.env = append(user.env, "GOMODCACHE="+t.TempDir(), "GOPROXY=off")
 	checkExport(user, "go tool idempotency")

@@ -28,7 +28,7 @@ func TestExamples(t *testing.T) {
 	var programs [][]*ast.File // The files of each program are compiled together.
 	for i, v := range released {
 		assumed := firstPreamble(t, released[i:])
-		for name, text := range readFiles(t, v, "*.md", "docs/*.md") {
+		for name, text := range readFiles(t, v, "*.md", "docs/*.md", "docs/reference/*.md") {
 			for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
 				line := fmt.Sprintf("\n//line %s/%s:%d\n", v.name, name, 1+strings.Count(text[:at[2]], "\n"))
 				snippet := assumed.parse(t, files, line+text[at[2]:at[3]])

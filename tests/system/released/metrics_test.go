@@ -11,12 +11,13 @@ var recipePattern = regexp.MustCompile(`(?m)^\(?idempotency doctor .*\| jq[^` + 
 // metricsRecipe returns the shell command in a version's documentation that writes keys.prom.
 func metricsRecipe(t *testing.T, v version) string {
 	t.Helper()
-	const page = "docs/operations.md"
-	recipe := recipePattern.FindString(readFiles(t, v, page)[page])
-	if recipe == "" {
-		t.Fatalf("%s in %s has no metrics recipe", page, v.name)
+	for _, text := range readFiles(t, v, "docs/operations.md", "examples/metrics/README.md") {
+		if recipe := recipePattern.FindString(text); recipe != "" {
+			return recipe
+		}
 	}
-	return recipe
+	t.Fatalf("%s has no metrics recipe", v.name)
+	return ""
 }
 
 // The metrics recipe of each release writes the same values with the current CLI.
