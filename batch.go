@@ -40,7 +40,7 @@ type BatchResult struct {
 // [ErrSkip] and [Permanent] apply only to the isolated events. A panic is not isolated: it rolls back and propagates.
 //
 // Config.HandlerTimeout limits each run of fc, so it isolates a slow event. The context's deadline ends the whole
-// batch.
+// batch, and [Decide] counts it as an attempt only for an event that was running alone.
 //
 // After a deadlock, a serialization failure or a lost connection, the transaction is retried before any later event,
 // for up to the duration of the wait. If the database keeps failing, a commit's outcome is unknown, or all events

@@ -31,8 +31,8 @@
 //  1. Use one connection pool, and register the plugin on it.
 //  2. Write through tx, or pass its context, tx.Statement.Context, to your stores and goroutines.
 //  3. Return database errors. Otherwise the event can commit without the failed write.
-//  4. Keep external side effects out of the handler. Use the outbox in package inbox, or [OnCommit] if a crash may lose
-//     the work.
+//  4. Keep external side effects out of the handler. Use the outbox in package inbox, or [OnCommit] for work that you
+//     can afford to lose in a crash.
 //
 // If a mutex protects rows, lock it with [Lock], as described in docs/existing-apps.md.
 //

@@ -29,7 +29,8 @@ type Config struct {
 	Workers int
 
 	// MaxAttempts is the number of attempts after which a message becomes a dead letter. The default is 25. Use at
-	// least 2, because a crash uses up one attempt of every message that was running.
+	// least 2, because a crash uses up one attempt of every message that was running. If such a message has only one
+	// attempt left, its process runs no other message of the same kind during that attempt.
 	//
 	// Every failure counts, unless another delivery holds the key, or the inbox's own database fails transiently, as
 	// after a deadlock or a restart. A message gets at most 25 of these free attempts, so it is never retried forever.

@@ -199,6 +199,9 @@ Unprocessed events:
   list counts the reasons of the newest 10,000 events, and "list --pending"
   reads the 10,000 that are due first, unless --limit is higher.
 
+  With a million messages, list and stats can take several seconds until
+  autovacuum has run, especially on Citus.
+
 Counts:
   stats, doctor and the web UI count about 100,000 messages exactly. Beyond
   that, they count at most 1,000 for each remaining source and state. A count

@@ -76,7 +76,7 @@ func (l *listCommand) command() *cobra.Command {
 
   # Print the IDs of the events that need a redelivery
   idempotency list --failed --source github -n 100000 --json |
-    jq -r '.[].event_id | split(" ")[0]'`,
+    jq -r '.[] | select(.state == "failed") | .event_id | split(" ")[0]'`,
 		Args: l.checkArgs,
 		RunE: l.withDB(l.run),
 	}
