@@ -49,7 +49,7 @@ func parseCommand(args []string) (command, error) {
 	flags.IntVar(&c.deliveries, "deliveries", c.deliveries, "`number` of deliveries per round")
 	flags.DurationVar(&c.limit, "limit", c.limit, "stop starting new rounds of a comparison after this `duration`")
 	flags.BoolVar(&c.update, "update", false,
-		"update the figures in docs/reference/performance.md and bench/README.md;\nby default, run only the benchmarks on those pages")
+		"update the figures in docs/performance.md and bench/README.md;\nby default, run only the benchmarks on those pages")
 	flags.BoolVar(&c.lines, "lines", false, "print benchstat's input format instead of tables")
 	flags.StringVar(&c.cpuProfile, "cpuprofile", "", "write a CPU profile of this process to `file`")
 	flags.StringVar(&c.dataDir, "data", "", "store the scale benchmark's tables in `directory` for reuse")
@@ -160,7 +160,7 @@ func (c *command) setLargeTables(list string) error {
 const usage = `Usage:
   go run . [flags] [benchmark ...]  run the named benchmarks (default: all)
   go run . -data DIR load           load the tables for the scale benchmark
-  go run . plot                     redraw docs/reference/performance.svg from its table
+  go run . plot                     redraw docs/performance.svg from its table
 
 Benchmarks (scale requires -data):
   %s

@@ -16,9 +16,9 @@ type page string
 // repositoryRoot is relative to this module, and the files are relative to repositoryRoot.
 const (
 	repositoryRoot = ".."
-	summaryFile    = "docs/reference/performance.md"
+	summaryFile    = "docs/performance.md"
 	detailsFile    = "bench/README.md"
-	plotFile       = "docs/reference/performance.svg"
+	plotFile       = "docs/performance.svg"
 )
 
 var pageFiles = []string{summaryFile, detailsFile}
