@@ -496,7 +496,8 @@ That file fails without changing anything if one of the tables exists. Without
 --new, there is a file for each migration, and existing keys are kept.
 
 The files continue the directory's sequential or timestamp numbering, and you
-can rename them. Rolling back the first file drops every key.
+can rename them until they are applied. Rolling back the first file drops every
+key.
 
 Migrations that were exported before are skipped, so run this command again
 after each upgrade of the library. It does not connect to a database.`,

@@ -13,9 +13,6 @@ import (
 
 // The next delivery retries a failed handler, including the work that it left running. A write that arrives after the
 // rollback would therefore happen twice, so it is rejected. A goroutine that a failed handler started is an orphan.
-//
-// This includes the handler of a joined call, whose outer transaction can still commit without the rejected writes. One
-// case is not detected: a call succeeds in the application's own transaction, and the application then rolls that back.
 
 const reasonLateWrite = "the handler already failed and was rolled back, so a retry would repeat this write; " +
 	"use idempotency.WithoutScope for a write that must survive the failure"

@@ -72,9 +72,7 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 //
 // A retry has the same SQL and the same identity. An INSERT with a new random ID is therefore not recognized, nor is an
 // UPDATE with a new version number in its WHERE clause, and the delivery rolls back.
-//
-// The match can also be wrong, and the event then commits without the failed write: if unrelated code sends a matching
-// statement, or if the retry is in a nested transaction that later rolls back.
+// docs/reference/transactions.md#ignored-errors has the cases in which a match is wrong.
 func (s *Scope) recordSuccess(statement sharedtx.Statement) {
 	s.forgetExpiredWrites(statement)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }

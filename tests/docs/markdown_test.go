@@ -17,7 +17,7 @@ func documents(t *testing.T) map[string]string {
 	t.Helper()
 	repository := os.DirFS(root)
 	texts := make(map[string]string)
-	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md", "bench/*.md"} {
+	for _, pattern := range []string{"*.md", "docs/*.md", "docs/*/*.md", "bench/*.md", "contrib/*.md"} {
 		files, err := fs.Glob(repository, pattern)
 		requireNoError(t, err)
 		for _, file := range files {

@@ -126,8 +126,7 @@ func (t clusterTx) Commit(key store.Key, response store.Response) error {
 // still commit. It has not committed if a member that has caught up with the group lacks its key. A member that has left
 // does not catch up, but it is read-only.
 //
-// The size limit is group_replication_transaction_size_limit, 150 MB by default. The error stays transient, so a batch
-// retries once and then bisects.
+// The error stays transient, so a batch retries once and then bisects.
 func (t *tx) groupRejected(key store.Key, commitErr error) bool {
 	if !t.cluster().IsGroup() || !hasNumber(recognize(commitErr), erReplicationHook) {
 		return false

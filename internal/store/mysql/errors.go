@@ -187,7 +187,6 @@ func isProxyWithoutServer(err error) bool {
 }
 
 // exceedsWritesetLimit reports whether Galera has rolled back a transaction that is larger than wsrep_max_ws_size.
-// That limit is 2 GB by default.
 func exceedsWritesetLimit(err error) bool {
 	return hasNumber(err, erUnknown) && strings.Contains(err.Error(), "Maximum writeset size exceeded")
 }

@@ -89,9 +89,6 @@ func (h health) checkKeyAges(ctx context.Context, report *store.HealthReport) er
 // fractionDeletedEarly returns the fraction of the keys seen by ANALYZE that are younger than the shortest retention,
 // but older than the oldest remaining key. It is 0 for a table that was never analyzed. The server's counter of
 // deletions would prove nothing, since it does not record the age of the rows.
-//
-// The evidence is the histogram of claimed_at. A deletion is therefore reported only if it removed the oldest tenth of
-// the table or more (deletedEarlyThreshold), and only until the next ANALYZE.
 func (h health) fractionDeletedEarly(ctx context.Context, remaining store.Stats) (float64, error) {
 	bounds, err := readHistograms(ctx, h.q, h.table)
 	if err != nil {

@@ -4,8 +4,6 @@ import "slices"
 
 // maxSavepoints limits the number of writes that can be rolled back individually. PostgreSQL caches 64 subtransactions
 // per backend in shared memory. Beyond that, every snapshot on the server becomes slower.
-//
-// Once the limit is reached, a failed write that cannot be rolled back by itself fails the whole delivery.
 const maxSavepoints = 60
 
 // savepoints mirrors a transaction's savepoints, and records who has written after each. It sends no statements.
