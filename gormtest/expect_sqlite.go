@@ -6,6 +6,7 @@ import (
 
 	"github.com/DATA-DOG/go-sqlmock"
 
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
@@ -138,14 +139,15 @@ func (s *sqliteScript) beginBatch(keys batchKeys) {
 }
 
 func (s *sqliteScript) addMessage(message expectedMessage) {
-	statement := sqlite.AddMessageStatement(s.handle.table.Inbox().Quoted())
+	statement := sqlite.AddMessageStatement(s.handle.table.Inbox().Quoted(), message.row)
+	args := sqlbase.AddMessageArgs(message.row)
 	if s.isJoined() {
 		s.beforeMessage()
-		s.insertMessage(statement, s.eventID, s.source, message)
+		s.insertMessage(statement, args, message)
 		return
 	}
 	s.handle.mock.ExpectBegin()
-	s.insertMessage(statement, s.eventID, s.source, message)
+	s.insertMessage(statement, args, message)
 	if message.err != nil {
 		s.rollBack()
 	} else {

@@ -3,11 +3,13 @@ package gormtest
 import (
 	"database/sql/driver"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/DATA-DOG/go-sqlmock"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -45,6 +47,14 @@ type ExpectedAdd struct {
 
 	// body is nil to accept any.
 	body []byte
+
+	orderingKey string
+}
+
+// WithOrderingKey returns a copy that expects a message with this ordering key. Otherwise the message must have none.
+func (a ExpectedAdd) WithOrderingKey(key string) ExpectedAdd {
+	a.orderingKey = key
+	return a
 }
 
 // WithBody returns a copy that also checks the message's body. body is a []byte, or a value to encode as JSON; nil means
@@ -55,17 +65,23 @@ func (a ExpectedAdd) WithBody(body any) ExpectedAdd {
 }
 
 // Succeeds expects the message to be stored.
-func (a ExpectedAdd) Succeeds() { a.call.newScript().addMessage(expectedMessage{body: a.body}) }
+func (a ExpectedAdd) Succeeds() { a.call.newScript().addMessage(a.message(nil)) }
 
 // Fails expects the INSERT, and so the call, to fail with err.
 //
 // On MySQL outside a transaction, do not use error 1048, after which Add tries again.
-func (a ExpectedAdd) Fails(err error) {
-	a.call.newScript().addMessage(expectedMessage{body: a.body, err: err})
+func (a ExpectedAdd) Fails(err error) { a.call.newScript().addMessage(a.message(err)) }
+
+func (a ExpectedAdd) message(err error) expectedMessage {
+	row := store.NewMessage{MessageID: store.MessageID{Key: a.call.key()}, OrderingKey: a.orderingKey}
+	return expectedMessage{row: row, body: a.body, err: err}
 }
 
 // expectedMessage is the INSERT of a message.
 type expectedMessage struct {
+	// row has only the fields that decide the text of the statements.
+	row store.NewMessage
+
 	// body is nil to accept any.
 	body []byte
 
@@ -74,23 +90,60 @@ type expectedMessage struct {
 }
 
 // messageArgCount is the number of arguments of that INSERT. On every database they are the ID, the source, the body's
-// hash, the retention, the header and the body.
+// hash, the retention, the header and the body. Those of an ordering key follow, and begin with that key.
 const messageArgCount = 6
 
-// insertMessage expects the INSERT of a message. id and source have the type that the store sends.
-func (c call) insertMessage(statement string, id, source driver.Value, message expectedMessage) {
+// mockedPosition is the position of every message with an ordering key.
+const mockedPosition int64 = 1
+
+// readPosition expects the query that precedes the INSERT of a message with an ordering key, on PostgreSQL and MySQL.
+func (c call) readPosition(query string, args []any) {
+	c.handle.query(query, driverValues(args)...).WillReturnRows(sqlmock.NewRows([]string{"position"}).AddRow(mockedPosition))
+}
+
+func driverValues(args []any) []driver.Value {
+	values := make([]driver.Value, len(args))
+	for i, arg := range args {
+		values[i] = arg
+	}
+	return values
+}
+
+// insertMessage expects the INSERT of a message. args are what the store would send for message.row.
+func (c call) insertMessage(statement string, args []any, message expectedMessage) {
 	body := sqlmock.AnyArg()
 	if message.body != nil {
 		body = bodyMatcher{want: message.body, equal: equalJSON}
 	}
-	c.handle.exec(statement, id, source, sqlmock.AnyArg(), sqlmock.AnyArg(), sqlmock.AnyArg(), body).
+	expected := []driver.Value{args[0], args[1], sqlmock.AnyArg(), sqlmock.AnyArg(), sqlmock.AnyArg(), body}
+	c.handle.exec(statement, append(expected, driverValues(args[messageArgCount:])...)...).
 		WillReturnResult(sqlmock.NewResult(0, 1)).
 		WillReturnError(message.err)
 }
 
+// describeInboxSQL describes a statement of Inbox.Add. It returns "" for any other.
+func describeInboxSQL(text string, args []driver.Value) string {
+	switch {
+	case strings.HasPrefix(text, "INSERT") && len(args) >= messageArgCount:
+		return describeMessage(args)
+	case strings.HasPrefix(text, "SELECT") && strings.Contains(text, "ordering_position DESC") && len(args) > 2:
+		return describeMessageID(args[2], args[1]) + describeOrderingKey(args[0])
+	}
+	return ""
+}
+
+func describeMessageID(id, source driver.Value) string {
+	return fmt.Sprintf("the message %q from %q", id, source)
+}
+
+func describeOrderingKey(key driver.Value) string { return fmt.Sprintf(" (WithOrderingKey(%q))", key) }
+
 // describeMessage describes the INSERT of a message, given its arguments.
 func describeMessage(args []driver.Value) string {
-	description := fmt.Sprintf("the message %q from %q", args[0], args[1])
+	description := describeMessageID(args[0], args[1])
+	if len(args) > messageArgCount {
+		description += describeOrderingKey(args[messageArgCount])
+	}
 	switch body := args[messageArgCount-1].(type) {
 	case bodyMatcher:
 		return description + shorten(fmt.Sprintf(" with body %#q", body.want))

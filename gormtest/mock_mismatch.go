@@ -250,8 +250,8 @@ func describeSQL(table store.Table, text string, args []driver.Value) string {
 	if usesTable(table.Name) {
 		description = describePluginSQL(text, args)
 	}
-	if usesTable(table.Inbox().Name) && strings.HasPrefix(text, "INSERT") && len(args) == messageArgCount {
-		description = describeMessage(args)
+	if usesTable(table.Inbox().Name) {
+		description = describeInboxSQL(text, args)
 	}
 	if description == "" {
 		return describeOtherSQL(text, args)

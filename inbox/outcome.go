@@ -92,6 +92,9 @@ type outcome struct {
 
 	decision idempotency.Decision
 
+	// mismatched reports that the message's event has been processed with a different payload.
+	mismatched bool
+
 	// retryAfter is the delay that the handler has requested, or zero.
 	retryAfter time.Duration
 
@@ -115,6 +118,7 @@ func (a *attempt) outcomeOf(err error) outcome {
 	}
 	return outcome{
 		decision:   idempotency.Decide(err),
+		mismatched: a.mismatchIn(err) != nil,
 		retryAfter: requestedDelay(err),
 		blameless:  blameless,
 		inFlight:   blameless && errors.Is(err, idempotency.ErrInFlight),
@@ -164,8 +168,7 @@ func (a *attempt) isBlameless(err error) bool {
 // safeUntilAfter is safeUntil with what a failed attempt has learned about the key.
 func (a *attempt) safeUntilAfter(err error) time.Time {
 	retention := a.in.retention(a.due.Source)
-	var mismatch *idempotency.DigestMismatchError
-	if errors.As(err, &mismatch) && mismatch.Source == a.due.Source && mismatch.EventID == a.due.EventID {
+	if mismatch := a.mismatchIn(err); mismatch != nil {
 		return a.expiryOfKey(mismatch.ClaimedAt, retention)
 	}
 	if startedAt := a.currentProgress().startedAt; !startedAt.IsZero() {
@@ -174,12 +177,19 @@ func (a *attempt) safeUntilAfter(err error) time.Time {
 	return a.safeUntil()
 }
 
+// mismatchIn returns nil unless err is a digest mismatch of the message's own event.
+func (a *attempt) mismatchIn(err error) *idempotency.DigestMismatchError {
+	var mismatch *idempotency.DigestMismatchError
+	if errors.As(err, &mismatch) && mismatch.Source == a.due.Source && mismatch.EventID == a.due.EventID {
+		return mismatch
+	}
+	return nil
+}
+
 // expiryOfKey returns the time until which the key that has rejected the message is certain to exist. It may have been stored
 // with a shorter retention than the current one. A key that cannot be read counts as expired.
 func (a *attempt) expiryOfKey(claimedAt time.Time, retention time.Duration) time.Time {
-	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
-	defer cancel()
-	key, err := idempotency.Lookup(ctx, a.in.db, a.due.Source, a.due.EventID)
+	key, err := a.lookUpKey()
 	if err != nil {
 		a.in.db.Logger.Warn(a.ctx, "inbox: a retry of %v will need --force, because its key could not be read: %v", a.due.Key, err)
 		return claimedAt
@@ -189,6 +199,12 @@ func (a *attempt) expiryOfKey(claimedAt time.Time, retention time.Duration) time
 		return *key.ExpiresAt
 	}
 	return expiry
+}
+
+func (a *attempt) lookUpKey() (*idempotency.IdempotencyKey, error) {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	return idempotency.Lookup(ctx, a.in.db, a.due.Source, a.due.EventID)
 }
 
 func (a *attempt) deleteMessage() error {
@@ -232,6 +248,9 @@ func (a *attempt) logFailure(next store.Schedule, failure outcome) {
 	log := a.in.db.Logger
 	reason := failure.reason
 	if next.RunAt.IsZero() {
+		if a.due.OrderingKey != "" && !failure.mismatched {
+			reason += "; it holds back the later messages of its ordering key"
+		}
 		log.Error(a.ctx, "inbox: %v is a dead letter after attempt %d: %s; run \"idempotency list --dead\"", a.due.Key, next.Attempts, reason)
 		return
 	}

@@ -205,6 +205,7 @@ const (
 	rescheduled               // The row remains, and may be due again already.
 	taken                     // The row had changed since the poll, normally because another process was first.
 	notReserved               // The attempt could not begin.
+	excluded                  // The row remains, because another message of its ordering key is running.
 )
 
 // finish frees the worker of a message.
@@ -219,7 +220,7 @@ func (s *scheduler) finish(message dueMessage, how ending) {
 	switch how {
 	case deleted:
 		source.changed = source.changed || source.incomplete
-	case rescheduled:
+	case rescheduled, excluded:
 		source.changed = true
 	case taken:
 		source.lastStart = 0 // It keeps its turn.

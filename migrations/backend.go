@@ -17,6 +17,7 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	dialect.Querier
 
 	guardWriter
+	orderingMigrator
 
 	// catalog returns the checks of the failures table and the inbox table.
 	catalog() store.Catalog
@@ -104,6 +105,18 @@ type guardWriter interface {
 	// inboxLocationGuard returns statements that fail if a new inbox table would not be in the schema of the key table,
 	// or "" if it always is.
 	inboxLocationGuard() string
+}
+
+// orderingMigrator applies the inbox's migrations for ordering keys: see inbox_ordering.go.
+type orderingMigrator interface {
+	// addOrderingColumns applies migration 1002. It succeeds if the columns exist.
+	addOrderingColumns(ctx context.Context, tx *sql.Tx, m migration) error
+
+	// buildOrderingIndexes is buildIndexes for the inbox.
+	buildOrderingIndexes(ctx context.Context, db *sql.DB) (complete bool)
+
+	// orderingSQL returns the part of [SQL] for one of these migrations.
+	orderingSQL(m migration) string
 }
 
 // defaultDialect applies without [WithDialect].

@@ -8,6 +8,7 @@ import (
 )
 
 // newSchemas has a goose file for each dialect, which creates the same schema as all of its migrations in [FS].
+// Another file has the plain statements that complete the inbox's first migration.
 //
 //go:embed new
 var newSchemas embed.FS
@@ -48,11 +49,13 @@ func (e *export) singleFile() (exportedFile, error) {
 	tables := []store.Table{t.table, t.table.Failures()}
 	if e.hasInbox {
 		tables = append(tables, t.table.Inbox())
-		for _, m := range t.inbox().migrations() {
-			inboxUp, inboxDown := sections(m.text)
-			up = paragraphs(up, inboxUp)
-			down = paragraphs(inboxDown, down) // If the inbox has messages, the rollback must fail before it drops the keys.
+		additions, err := newSchemas.ReadFile("new/" + t.dialect + "_inbox.sql")
+		if err != nil {
+			return exportedFile{}, err
 		}
+		inboxUp, inboxDown := sections(t.inbox().migrations()[0].text)
+		up = paragraphs(up, inboxUp, t.inbox().render(string(additions)))
+		down = paragraphs(inboxDown, down) // If the inbox has messages, the rollback must fail before it drops the keys.
 	}
 
 	// The statements for partitions and the inbox come from migrations that accept an existing table.

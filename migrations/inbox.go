@@ -1,6 +1,7 @@
 package migrations
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"embed"
@@ -66,16 +67,23 @@ func upInbox(ctx context.Context, db *sql.DB, o options) error {
 	if err := inbox.checkNameConflict(ctx, db); err != nil {
 		return err
 	}
-	if err := keys.inbox().apply(ctx, db, o); err != nil {
-		return err
+	applyErr := keys.inbox().apply(ctx, db, o)
+	if applyErr != nil && !isOrderingFailure(applyErr) {
+		return applyErr
 	}
 	problems, err := inbox.problems(ctx, db)
 	if err != nil {
-		return err
+		return cmp.Or(applyErr, err)
 	}
 	if slices.Contains(problems, store.InboxMissingProblem) {
 		return schemaError(fmt.Sprintf("the inbox's migration is recorded as applied in %[1]s, but table %[2]s is missing or "+
 			"inaccessible; if it was dropped, drop %[1]s too and rerun the migrations", inbox.versionTable, inbox.name()))
+	}
+	if applyErr != nil {
+		if !keys.backend.isPermissionDenied(applyErr) {
+			return applyErr
+		}
+		o.warn(ctx, "the inbox works, but may reject messages with ordering keys: "+applyErr.Error())
 	}
 	problems = slices.DeleteFunc(problems, isTriggerProblem)
 	return inbox.problemsError(problems)
@@ -98,14 +106,19 @@ func (t inboxTarget) apply(ctx context.Context, db *sql.DB, o options) error {
 	}
 	applied, err := t.applyTransactional(ctx, provider)
 	o.notify(t.migrations(), applied...)
+	if err == nil && t.backend.buildOrderingIndexes(ctx, db) {
+		recorded, _ := provider.Up(ctx) // As for the indexes of the keys, this only records that they exist.
+		o.notify(t.migrations(), recorded...)
+	}
 	return err
 }
 
-// inboxNotEmptyMessage is the message with which the Down section of each file fails.
+// inboxNotEmptyMessage is the message with which the Down section of the first migration fails.
 const inboxNotEmptyMessage = "the inbox has pending messages or dead letters: " +
 	"process or discard them (or delete the rows of its table) and then roll back again"
 
-// down rolls back the inbox's newest migration. It returns false if none is recorded as applied.
+// down rolls back all of the inbox's migrations, so that one call removes the inbox. It returns false if none is recorded
+// as applied.
 func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) (rolledBack bool, err error) {
 	if err := t.backend.inspect(ctx, db); err != nil {
 		return false, err
@@ -120,11 +133,23 @@ func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) (rolledBac
 	if appliedAt.IsZero() {
 		return false, t.checkAbsent(ctx, db)
 	}
-	err = t.rollBack(ctx, db, o)
-	if err != nil && strings.Contains(err.Error(), inboxNotEmptyMessage) { // The rest of the text is about the guard's SQL.
-		return false, fmt.Errorf("%s was not dropped, because %s", t.name(), inboxNotEmptyMessage)
+
+	// The first migration has the guard that counts, but the others would be rolled back by then.
+	errNotEmpty := fmt.Errorf("%s was not dropped, because %s", t.name(), inboxNotEmptyMessage)
+	anyRow, _ := store.ReadCatalog(ctx, db)("SELECT 1 FROM " + t.quoteTable(t.name()) + " LIMIT 1") // The table may be gone.
+	if len(anyRow) > 0 {
+		return false, errNotEmpty
 	}
-	return err == nil, err
+	provider, err := t.newProvider(db)
+	if err != nil {
+		return false, err
+	}
+	results, err := provider.DownTo(ctx, 0)
+	o.notify(t.migrations(), results...)
+	if err != nil && strings.Contains(err.Error(), inboxNotEmptyMessage) { // The rest of the text is about the guard's SQL.
+		return false, errNotEmpty
+	}
+	return err == nil, t.explainFailedRollback(err)
 }
 
 // checkAbsent keeps a rollback that is meant for the inbox from dropping another table instead.
@@ -141,8 +166,10 @@ func (t inboxTarget) checkAbsent(ctx context.Context, db *sql.DB) error {
 // script returns the inbox's part of [SQL].
 func (t inboxTarget) script() string {
 	parts := []string{stripAnnotations(t.backend.inboxLocationGuard() + t.conflictGuard()), t.backend.createVersionTableSQL()}
-	for _, m := range t.migrations() {
-		parts = append(parts, t.backend.applyIfPendingSQL(m))
+	list := t.migrations()
+	parts = append(parts, t.backend.applyIfPendingSQL(list[0]))
+	for _, m := range list[1:] {
+		parts = append(parts, t.backend.orderingSQL(m))
 	}
 	return strings.Join(parts, "")
 }
@@ -201,7 +228,7 @@ func (t inboxTarget) problemsError(problems []string) error {
 
 // warnings returns the inbox's part of [Warnings], for a usable table.
 func (t inboxTarget) warnings(ctx context.Context, db *sql.DB) ([]string, error) {
-	statements, err := store.MissingIndexes(store.ReadCatalog(ctx, db), t.backend.catalog().InboxIndexes...)
+	statements, err := t.backend.catalog().MissingInboxIndexes(store.ReadCatalog(ctx, db))
 	if err != nil {
 		return nil, err
 	}

@@ -22,9 +22,9 @@ import (
 // transaction, which takes about a minute for ten million keys. If that step fails, or ctx ends during it, Up still
 // succeeds and the next Up retries it.
 //
-// Up logs a warning (see [WithLogger]) and succeeds in two cases. On PostgreSQL, the search path may select a table that
+// Up logs a warning (see [WithLogger]) and succeeds in three cases. On PostgreSQL, the search path may select a table that
 // other tenants share: see [WithSchemaPerTenant]. On MySQL, the role may lack the privilege to create the failures table,
-// which is optional.
+// which is optional. With [WithInbox], it may lack the privilege to add the columns that only ordering keys need.
 //
 // Several processes may call Up concurrently. It waits for the others for as long as ctx and the role's lock_timeout
 // and statement_timeout allow.
@@ -140,8 +140,8 @@ func (t *target) checkMigrated(ctx context.Context, db *sql.DB) error {
 // so an event that is redelivered afterwards is reprocessed. PostgreSQL's migration 3 only completes migration 2, so
 // Down rolls them back together.
 //
-// With [WithInbox], the inbox's migration counts as the newest. Rolling it back drops the inbox table, and fails while
-// that has a pending message or a dead letter.
+// With [WithInbox], the inbox's migrations together count as the newest. Rolling them back drops the inbox table, and
+// fails while that has a pending message or a dead letter.
 func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer wrapErrorContext(ctx, &err, "migrate down")
 	o := newOptions(opts)
@@ -179,14 +179,20 @@ func (t *target) rollBack(ctx context.Context, db *sql.DB, o options) error {
 	switch {
 	case errors.Is(err, goose.ErrNoNextVersion):
 		return nil
-	case errors.Is(err, goose.ErrVersionNotFound):
-		return fmt.Errorf("the latest migration recorded in %s is from a newer version of this library; use that version to roll it back",
-			t.versionTable)
 	case err != nil:
-		return t.withPrivilegeHint(err)
+		return t.explainFailedRollback(err)
 	}
 	o.notify(t.migrations(), result)
 	return nil
+}
+
+// explainFailedRollback returns nil for nil.
+func (t *target) explainFailedRollback(err error) error {
+	if errors.Is(err, goose.ErrVersionNotFound) {
+		return fmt.Errorf("the latest migration recorded in %s is from a newer version of this library; use that version to roll it back",
+			t.versionTable)
+	}
+	return t.withPrivilegeHint(err)
 }
 
 // MigrationStatus is the state of one migration.

@@ -51,5 +51,12 @@ func (mysqlBackend) failIf(query, message string) string {
 // isMySQLConflict reports whether MySQL or MariaDB rolled a transaction back in favour of a concurrent one.
 func isMySQLConflict(err error) bool { return mysql.Dialect{}.IsConflict(err) }
 
+// isMySQLAlterConflict reports whether an ALTER TABLE gave up on a lock, or another session made the same change first.
+func isMySQLAlterConflict(err error) bool {
+	const erDuplicateColumn, erDuplicateIndex = "Error 1060", "Error 1061"
+	text := err.Error()
+	return mysql.Dialect{}.IsLockTimeout(err) || strings.Contains(text, erDuplicateColumn) || strings.Contains(text, erDuplicateIndex)
+}
+
 // mysqlWhereTable serves the files that may not import a store.
 func mysqlWhereTable(table store.Table) string { return mysql.WhereTable(table) }

@@ -10,11 +10,16 @@ import (
 // buildIndexes creates the indexes that a large table lacks, without blocking deliveries. A failure, or the end of ctx,
 // is not an error: deliveries work without these indexes, and a service that migrates at startup must be able to start.
 // The next Up retries, and doctor reports what is missing.
+func (b *postgresBackend) buildIndexes(ctx context.Context, db *sql.DB) (complete bool) {
+	return buildConcurrently(ctx, db, func() ([]string, error) { return postgres.MissingIndexes(ctx, db, b.table, b.indexPrefix) })
+}
+
+// buildConcurrently runs the statements that listMissing returns, and reports whether all indexes exist.
 //
 // Only one process builds, and the others skip the step. The builder holds an advisory lock in a separate transaction,
 // which stays idle so that the build does not wait for it. A session-level lock would remain on a pooler's connection.
-func (b *postgresBackend) buildIndexes(ctx context.Context, db *sql.DB) (complete bool) {
-	missing, err := postgres.MissingIndexes(ctx, db, b.table, b.indexPrefix)
+func buildConcurrently(ctx context.Context, db *sql.DB, listMissing func() ([]string, error)) (complete bool) {
+	missing, err := listMissing()
 	if err != nil {
 		return false
 	}
@@ -33,7 +38,7 @@ func (b *postgresBackend) buildIndexes(ctx context.Context, db *sql.DB) (complet
 			return false
 		}
 	}
-	return b.createMissingIndexes(ctx, db) == nil
+	return createMissingIndexes(ctx, db, listMissing) == nil
 }
 
 // tryLockIndexBuild reports whether tx has acquired the builder's advisory lock.
@@ -49,8 +54,8 @@ func tryLockIndexBuild(ctx context.Context, tx *sql.Tx) bool {
 }
 
 // createMissingIndexes lists the missing indexes again, because another process may have built some in the meantime.
-func (b *postgresBackend) createMissingIndexes(ctx context.Context, db *sql.DB) error {
-	statements, err := postgres.MissingIndexes(ctx, db, b.table, b.indexPrefix)
+func createMissingIndexes(ctx context.Context, db *sql.DB, listMissing func() ([]string, error)) error {
+	statements, err := listMissing()
 	if err != nil {
 		return err
 	}

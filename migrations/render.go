@@ -95,8 +95,13 @@ func (t *target) mustLoad(file string) migration {
 func (t *target) render(text string) string {
 	text = strings.ReplaceAll(text, "\r\n", "\n") // A vendored copy on Windows may have CRLF line endings.
 	text = indexNamePattern.ReplaceAllString(text, t.backend.quoteIdent(t.indexPrefix+"_$1"))
-	text = tableNamePattern.ReplaceAllStringFunc(text, t.renderTableName)
-	return t.backend.applyPartitions(text)
+
+	// MySQL's catalog has a table's schema and name in separate columns.
+	parts := strings.Split(text, mysqlWhereTable(store.Table{Name: store.DefaultTable}.Inbox()))
+	for i, part := range parts {
+		parts[i] = tableNamePattern.ReplaceAllStringFunc(part, t.renderTableName)
+	}
+	return t.backend.applyPartitions(strings.Join(parts, mysqlWhereTable(t.table.Inbox())))
 }
 
 // renderTableName returns the replacement for a match of tableNamePattern.

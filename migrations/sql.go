@@ -20,9 +20,10 @@ var FS embed.FS
 // [WithSchemaPerTenant] or specify a schema if the search path has several.
 //
 // A transaction cannot build an index concurrently, so an upgraded table of more than 8 MB still lacks its index on
-// expires_at afterwards. [Warnings] returns the statement to run.
+// expires_at afterwards, and such an inbox its indexes for ordering keys. [Warnings] returns the statements to run.
 //
-// For MySQL and SQLite (see [WithDialect]), the script consists of separate statements that are safe to rerun.
+// For MySQL and SQLite (see [WithDialect]), the script consists of separate statements that are safe to rerun. SQLite
+// cannot add a column conditionally, so its statements for the inbox's ordering keys are in a comment at the end.
 //
 // SQL returns an error only for invalid options.
 func SQL(opts ...Option) (text string, err error) {

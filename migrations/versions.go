@@ -91,7 +91,11 @@ func (t *target) newProvider(db *sql.DB) (*goose.Provider, error) {
 	}
 	var migrations []*goose.Migration
 	for _, m := range t.migrations() {
-		migrations = append(migrations, goose.NewGoMigration(m.version, t.lockAndExec(m.up), t.lockAndExec(m.down)))
+		up := t.lockAndExec(m.up)
+		if m.version == orderingVersion {
+			up.RunTx = func(ctx context.Context, tx *sql.Tx) error { return t.backend.addOrderingColumns(ctx, tx, m) }
+		}
+		migrations = append(migrations, goose.NewGoMigration(m.version, up, t.lockAndExec(m.down)))
 	}
 	return goose.NewProvider(goose.DialectCustom, db, nil,
 		goose.WithStore(versionStore),

@@ -48,6 +48,10 @@ func newWebhookEndpoint(db *gorm.DB, sender Sender) endpoint {
 	if warning != "" {
 		db.Logger.Warn(context.Background(), "%s", warning)
 	}
+	if sender.OrderingKey != nil {
+		db.Logger.Warn(context.Background(), "webhook: this endpoint of source %q ignores Sender.OrderingKey, so its events have no order; "+
+			"use Inbox.Webhook in package inbox", sender.Source)
+	}
 	return endpoint{
 		db:              db,
 		config:          config,

@@ -137,6 +137,20 @@ type Sender struct {
 	// handler has set neither a body nor a content type.
 	Acknowledgement Acknowledgement
 
+	// OrderingKey returns the entity that an event is about, or "" if the event needs no order. An inbox processes the events
+	// of one entity one at a time, in the order of their arrival, which may not be the order in which they happened. Other
+	// endpoints keep no order, and log a warning if it is set.
+	//
+	//	sender.OrderingKey = func(event webhook.Event) (string, error) {
+	//		var sent struct{ Customer string }
+	//		err := event.Decode(&sent)
+	//		return sent.Customer, err
+	//	}
+	//
+	// It gets the verified event, after BeforeStore, and is called for every type of event. If it returns an error or an
+	// invalid key, nothing is stored and the response is 500. See inbox.Message.OrderingKey.
+	OrderingKey func(event Event) (string, error)
+
 	// providerID returns Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.
 	providerID idFunc
 

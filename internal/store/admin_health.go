@@ -124,7 +124,9 @@ func (c Catalog) checkInbox(read CatalogReader, report *HealthReport) error {
 		return err
 	}
 	if len(problems) == 0 {
-		return report.CheckIndexes(read, "inbox-index", "Polling or listing messages is slow, or fails.", c.InboxIndexes...)
+		statements, err := c.MissingInboxIndexes(read)
+		report.addMissingIndexes("inbox-index", "Polling or listing messages is slow, or fails.", statements)
+		return err
 	}
 	report.Add(Finding{
 		Check:    "inbox-schema",
@@ -147,6 +149,11 @@ func (c Catalog) IsMonitored(read CatalogReader, table Table, identity []string)
 // CheckIndexes adds one warning if any of the indexes is missing.
 func (r *HealthReport) CheckIndexes(read CatalogReader, check, consequence string, indexes ...Index) error {
 	statements, err := MissingIndexes(read, indexes...)
+	r.addMissingIndexes(check, consequence, statements)
+	return err
+}
+
+func (r *HealthReport) addMissingIndexes(check, consequence string, statements []string) {
 	if len(statements) > 0 {
 		r.Add(Finding{
 			Check:    check,
@@ -155,7 +162,6 @@ func (r *HealthReport) CheckIndexes(read CatalogReader, check, consequence strin
 			Remedy:   "Run: " + strings.Join(statements, "; "),
 		})
 	}
-	return err
 }
 
 // Add appends a finding.

@@ -22,10 +22,16 @@ type Catalog struct {
 
 	FailuresIndex Index
 	InboxIndexes  []Index
+
+	// OrderingIndexes are the inbox's indexes on the OrderingColumns.
+	OrderingIndexes []Index
 }
 
 // Index is an index that the migrations create. ExistsQuery has a row if the index exists and is usable.
 type Index struct {
+	// Name is unquoted. Only PostgreSQL sets it.
+	Name string
+
 	ExistsQuery string
 	Create      string
 }
@@ -36,6 +42,14 @@ func PartialInboxIndexes(inbox Table, prefix string, index func(table Table, nam
 		index(inbox, prefix+"_inbox_due", "(source, run_at, received_at, failed_at) WHERE run_at IS NOT NULL", "source", "run_at"),
 		index(inbox, prefix+"_inbox_dead", "(failed_at, source, event_id, body_hash) WHERE run_at IS NULL", "failed_at", "source"),
 		index(inbox, prefix+"_inbox_source", "(source, failed_at, event_id, body_hash) WHERE run_at IS NULL", "source", "failed_at"),
+	}
+}
+
+// PartialOrderingIndexes is PartialInboxIndexes for ordering keys. isRunning is the condition as the store's query spells it.
+func PartialOrderingIndexes(inbox Table, prefix, isRunning string, index func(table Table, name, definition string, leading ...string) Index) []Index {
+	return []Index{
+		index(inbox, prefix+"_inbox_order", "(ordering_key, source, ordering_position, event_id) WHERE ordering_position IS NOT NULL", "ordering_key", "source"),
+		index(inbox, prefix+"_inbox_running", "(ordering_key, running, source) WHERE ordering_key IS NOT NULL AND "+isRunning, "ordering_key", "running"),
 	}
 }
 
@@ -76,6 +90,24 @@ func (c Catalog) InboxProblems(read CatalogReader) ([]string, error) {
 		problems = append(problems, "the column "+column+" is missing")
 	}
 	return problems, nil
+}
+
+// HasOrderingColumns reports whether the inbox has the migration for ordering keys.
+func (c Catalog) HasOrderingColumns(read CatalogReader) (bool, error) {
+	missing, err := c.MissingColumns(read, c.Keys.Inbox(), OrderingColumns)
+	return len(missing) == 0, err
+}
+
+// MissingInboxIndexes is [MissingIndexes] for the inbox. It omits those for ordering keys if their columns are missing too.
+func (c Catalog) MissingInboxIndexes(read CatalogReader) ([]string, error) {
+	hasOrdering, err := c.HasOrderingColumns(read)
+	switch {
+	case err != nil:
+		return nil, err
+	case hasOrdering:
+		return MissingIndexes(read, slices.Concat(c.InboxIndexes, c.OrderingIndexes)...)
+	}
+	return MissingIndexes(read, c.InboxIndexes...)
 }
 
 // MissingColumns returns the wanted columns that a table lacks: all of them, if it does not exist.

@@ -18,6 +18,7 @@ import (
 // every method but Complete and Preallocate returns an error that wraps [ErrSchema].
 type Inbox interface {
 	InboxQueue
+	InboxOrder
 	InboxAdmin
 }
 
@@ -26,6 +27,10 @@ type InboxQueue interface {
 	// Add stores a message that is due immediately. If its row exists, Add leaves a pending message unchanged, and makes
 	// a dead letter due, with the new header and no record of its attempts.
 	// An error that wraps ErrMessageTooLarge means that nothing was sent.
+	//
+	// A message with an ordering key gets the position of another row of its event in that sequence, including its own dead
+	// letter. Otherwise its position exceeds those of all messages that were committed before the call, or added earlier in
+	// its transaction. The server's time covers the rows that a snapshot hides, and an increment covers a clock that steps back.
 	Add(ctx context.Context, e Executor, message NewMessage) error
 
 	// AddJoined is Add inside an existing transaction.
@@ -118,6 +123,14 @@ type NewMessage struct {
 
 	// Retention is that of the source's keys. The message's SafeUntil is that long after its receipt.
 	Retention time.Duration
+
+	// OrderingKey is empty if the message has no order.
+	OrderingKey string
+}
+
+// Sequence returns the sequence of a message with an ordering key.
+func (m NewMessage) Sequence() Sequence {
+	return Sequence{Source: m.Source, OrderingKey: m.OrderingKey}
 }
 
 // Schedule is the state of a message's retries.
@@ -150,6 +163,13 @@ type DueMessage struct {
 
 	// ReadAt is when the server read the row.
 	ReadAt time.Time
+
+	OrderingKey string
+}
+
+// Sequence returns the sequence of a message with an ordering key.
+func (m DueMessage) Sequence() Sequence {
+	return Sequence{Source: m.Source, OrderingKey: m.OrderingKey}
 }
 
 // ErrMessageTooLarge means that a message exceeds a limit of the library or the server.
@@ -162,9 +182,10 @@ type InboxSchemaError struct {
 }
 
 func (e *InboxSchemaError) Error() string {
-	return fmt.Sprintf("inbox: table %s is missing or invalid: %v; "+
-		`run "idempotency migrate up --inbox", or "idempotency migrate export DIR --inbox" and "goose up", `+
-		"or migrations.Up with migrations.WithInbox()", e.Table, e.Cause)
+	return fmt.Sprintf("inbox: table %s is missing or invalid: %v; %s", e.Table, e.Cause, inboxMigrateHint)
 }
+
+const inboxMigrateHint = `run "idempotency migrate up --inbox", or "idempotency migrate export DIR --inbox" and "goose up", ` +
+	"or migrations.Up with migrations.WithInbox()"
 
 func (e *InboxSchemaError) Unwrap() []error { return []error{ErrSchema, e.Cause} }

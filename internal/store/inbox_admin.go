@@ -120,6 +120,18 @@ type MessageSummary struct {
 	// Expired reports that the message is past its SafeUntil.
 	Expired   bool
 	SafeUntil time.Time
+
+	// OrderingKey is empty if the message has no order. OrderingPosition is zero if it holds nothing back.
+	OrderingKey      string
+	OrderingPosition int64
+
+	// Held reports that a worker has postponed the message for another one of its sequence.
+	Held bool
+}
+
+// Sequence returns the sequence of a message with an ordering key.
+func (m MessageSummary) Sequence() Sequence {
+	return Sequence{Source: m.Source, OrderingKey: m.OrderingKey}
 }
 
 const (

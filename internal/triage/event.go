@@ -118,7 +118,11 @@ func (t Triage) messagesOf(ctx context.Context, key store.Key) ([]Event, error) 
 			dead = append(dead, message)
 		}
 	}
-	return append(pending, dead...), err
+	if err != nil {
+		return nil, err
+	}
+	messages := slices.Concat(pending, dead)
+	return messages, t.AddOrder(ctx, messages)
 }
 
 func (t Triage) rowOf(ctx context.Context, key store.Key) (row *store.Record, err error) {
@@ -164,6 +168,13 @@ type Event struct {
 
 	// Error is the stored text. It may have several lines, and may quote the payload.
 	Error string
+
+	// OrderingKey is empty unless a message has one.
+	OrderingKey      string
+	orderingPosition int64
+
+	// Order is set only by [Triage.Load] and [Triage.AddOrder].
+	Order
 }
 
 // FailureEvent converts a failure.
@@ -185,19 +196,21 @@ func messageEvent(message store.MessageSummary) Event {
 		state = Dead
 	}
 	return Event{
-		Key:            message.Key,
-		State:          state,
-		Kind:           kindOf(message),
-		BodyHash:       message.BodyHash,
-		Attempts:       message.Attempts,
-		FirstAt:        message.ReceivedAt,
-		FailedAt:       message.FailedAt,
-		NextAttempt:    message.RunAt,
-		Stalled:        store.Age(message.RunAt, message.ReadAt) > StalledAfter,
-		hasAllAttempts: message.Attempts+message.Pauses == 0,
-		Expired:        message.Expired,
-		SafeUntil:      message.SafeUntil,
-		Error:          message.LastError,
+		Key:              message.Key,
+		State:            state,
+		Kind:             kindOf(message),
+		BodyHash:         message.BodyHash,
+		Attempts:         message.Attempts,
+		FirstAt:          message.ReceivedAt,
+		FailedAt:         message.FailedAt,
+		NextAttempt:      message.RunAt,
+		Stalled:          store.Age(message.RunAt, message.ReadAt) > StalledAfter,
+		hasAllAttempts:   message.Attempts+message.Pauses == 0,
+		Expired:          message.Expired,
+		SafeUntil:        message.SafeUntil,
+		Error:            message.LastError,
+		OrderingKey:      message.OrderingKey,
+		orderingPosition: message.OrderingPosition,
 	}
 }
 
@@ -209,12 +222,17 @@ func kindOf(message store.MessageSummary) Kinds {
 		return Due
 	case message.Running:
 		return Running
+	case message.Held:
+		return Held
 	}
 	return Waiting
 }
 
 // IsRunning reports whether a worker has reserved the message.
 func (e Event) IsRunning() bool { return e.Kind == Running }
+
+// IsHeld reports whether a worker has postponed the message for an earlier one with its ordering key.
+func (e Event) IsHeld() bool { return e.Kind == Held }
 
 // IsDue reports whether the message is waiting for a worker.
 func (e Event) IsDue() bool { return e.Kind == Due }

@@ -36,7 +36,8 @@ func Spread(count int64, rate int) time.Duration {
 // handler, and does not wait for one. It returns what it has changed, also with an error. In that result, Expired is the
 // number of messages that it has skipped.
 //
-// If the selection includes running messages, Retry ends their reservations.
+// If the selection includes running messages, Retry ends their reservations. It never changes the order of messages. With
+// options.Force, it also forces the pending messages that have the ordering key of a selected one.
 //
 // Retry only reschedules rows. The event's key keeps a concurrent retry or redelivery from having a second effect.
 func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOptions) (Counts, error) {
@@ -70,6 +71,11 @@ func (t Triage) Retry(ctx context.Context, selection Selection, options RetryOpt
 				batch.ExpiredBy = later(batch.ExpiredBy, message.SafeUntil)
 			default:
 				b.done.Expired++
+			}
+		}
+		if options.Force { // This comes first, because workers may reach those messages immediately after the retry.
+			if err := t.forceSequences(ctx, messages); err != nil {
+				return 0, err
 			}
 		}
 		delay := Spread(b.done.Total()+1, options.Rate) - time.Since(began)
@@ -133,14 +139,21 @@ func (t Triage) Cancel(ctx context.Context, selection Selection, options CancelO
 var farFuture = time.Date(9000, time.January, 1, 0, 0, 0, 0, time.UTC)
 
 // Discard deletes the selected dead letters and failures. It stores no key, so a later delivery of such an event is
-// processed. It calls progress after each batch, unless that is nil. It returns what it has deleted, also with an error.
+// processed. The messages that a dead letter has held back become due. It calls progress after each batch, unless that is nil.
+// It returns what it has deleted, also with an error.
 func (t Triage) Discard(ctx context.Context, selection Selection, progress func(Counts)) (Counts, error) {
 	letters, err := t.existingDeadLetters(ctx, selection)
 	if err != nil {
 		return Counts{}, err
 	}
 	b := batcher{Triage: t, selection: selection, size: store.MaxBatchSize, progress: progress}
-	err = b.run(ctx, letters, func(batch []Event) (int64, error) { return t.inbox.Discard(ctx, t.pool, batchOf(batch)) })
+	err = b.run(ctx, letters, func(batch []Event) (int64, error) {
+		discarded, err := t.inbox.Discard(ctx, t.pool, batchOf(batch))
+		if err != nil {
+			return discarded, err
+		}
+		return discarded, t.resumeSequences(ctx, batch)
+	})
 	if err == nil && selection.Kinds&Failures != 0 {
 		dismiss := func(batch []Event) (int64, error) { return t.Admin.DeleteFailures(ctx, failuresOf(batch)) }
 		err = b.run(ctx, t.failures(ctx, selection.upTo(selection.Counted.Failure), Cursor{}), dismiss)

@@ -10,21 +10,23 @@ import (
 // Kinds is a set of kinds of events.
 type Kinds uint8
 
-// The kinds. A pending message is waiting for the time of its next attempt, is due and waiting for a worker, or is running.
+// The kinds. A pending message is waiting for the time of its next attempt, is due and waiting for a worker, is running, or is
+// held back by an earlier message with its ordering key.
 const (
 	Failures Kinds = 1 << iota
 	DeadLetters
 	Waiting
 	Due
 	Running
+	Held
 
-	AllPending = Waiting | Due | Running
+	AllPending = Waiting | Due | Running | Held
 )
 
 // These are the kinds that an action normally changes.
 const (
 	Retryable   = DeadLetters | Waiting
-	Cancellable = Waiting | Due
+	Cancellable = Waiting | Due | Held
 	Discardable = DeadLetters | Failures
 )
 

@@ -18,6 +18,7 @@ type Counts struct {
 	Waiting  int64
 	Due      int64
 	Running  int64
+	Held     int64
 
 	// Expired is the number of messages whose retry must be forced.
 	Expired int64
@@ -27,7 +28,7 @@ type Counts struct {
 func (c Counts) Total() int64 { return c.Failures + c.Dead + c.Pending() }
 
 // Pending returns the number of pending messages.
-func (c Counts) Pending() int64 { return c.Waiting + c.Due + c.Running }
+func (c Counts) Pending() int64 { return c.Waiting + c.Due + c.Running + c.Held }
 
 func (c Counts) plus(kind Kinds, count int64) Counts {
 	switch kind {
@@ -41,6 +42,8 @@ func (c Counts) plus(kind Kinds, count int64) Counts {
 		c.Due += count
 	case Running:
 		c.Running += count
+	case Held:
+		c.Held += count
 	}
 	return c
 }

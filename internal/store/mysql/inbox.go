@@ -7,6 +7,8 @@ import (
 	"database/sql/driver"
 	"fmt"
 
+	"gorm.io/gorm"
+
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
@@ -27,6 +29,8 @@ func (s *Store) Inbox() store.Inbox {
 		FromNow:          expiry,
 		DeadHint:         " FORCE INDEX (dead)",
 		DeadOfSourceHint: " FORCE INDEX (due)",
+		OrderHint:        orderHint,
+		RunningHint:      " FORCE INDEX (running)",
 		NextSource:       "SELECT MIN(source) FROM " + name + " FORCE INDEX (due) WHERE source > ?",
 		Compare:          sqlbase.CompareEachColumn,
 		Bounded:          adminSyntax{}.Bounded,
@@ -39,31 +43,64 @@ func (s *Store) Inbox() store.Inbox {
 		DeleteByKey:      "DELETE m FROM " + name + " AS m" + sqlbase.ForcePrimaryKey,
 		Inline:           inlining,
 		Recognize:        recognize,
-		IsMissingObject:  isMissingObject,
+		IsMissingObject:  func(err error) bool { return isMissingObject(err) || hasNumber(recognize(err), erNoSuchIndex) },
 		IsConflict:       isConflict,
 	}}
 }
 
 // AddMessageStatement returns the upsert of a message into a quoted table, for use in a transaction. Its arguments are
-// those of sqlbase.AddMessageArgs.
-func AddMessageStatement(table string) string { return upsertMessage(table, "0") }
+// those of sqlbase.AddMessageArgs, followed by the position if the message has an ordering key.
+func AddMessageStatement(table string, message store.NewMessage) string {
+	return upsertMessage(table, message, "0")
+}
 
 // AutocommitAddMessageStatement is AddMessageStatement for use outside a transaction. On a connection without
 // autocommit, where the message would never be committed, it fails with erNullValue.
-func AutocommitAddMessageStatement(table string) string {
-	return upsertMessage(table, "IF(@@autocommit, 0, NULL)")
+func AutocommitAddMessageStatement(table string, message store.NewMessage) string {
+	return upsertMessage(table, message, "IF(@@autocommit, 0, NULL)")
 }
 
 const erNullValue errorNumber = 1048
 
 // upsertMessage assigns run_at last, because each assignment sees the results of those before it.
-func upsertMessage(table, attempts string) string {
-	return "INSERT INTO " + table + sqlbase.MessageColumns + `
-VALUES (?, ?, ?, ` + now + `, FALSE, ` + attempts + `, 0, ` + now + `, ` + expiry + `, '', ?, ?)
+func upsertMessage(table string, message store.NewMessage, attempts string) string {
+	var orderValues, setOrder string
+	if message.OrderingKey != "" {
+		orderValues = ", ?, ?"
+		setOrder = `
+  ordering_key = IF(run_at IS NULL, VALUES(ordering_key), ordering_key),
+  ordering_position = IF(run_at IS NULL, VALUES(ordering_position), ordering_position),`
+	}
+	return "INSERT INTO " + table + sqlbase.MessageColumns(message) + `
+VALUES (?, ?, ?, ` + now + `, FALSE, ` + attempts + `, 0, ` + now + `, ` + expiry + `, '', ?, ?` + orderValues + `)
 ON DUPLICATE KEY UPDATE attempts = IF(run_at IS NULL, 0, attempts), pauses = IF(run_at IS NULL, 0, pauses),
   safe_until = IF(run_at IS NULL, VALUES(safe_until), safe_until), header = IF(run_at IS NULL, VALUES(header), header),
-  failed_at = IF(run_at IS NULL, NULL, failed_at), last_error = IF(run_at IS NULL, '', last_error),
+  failed_at = IF(run_at IS NULL, NULL, failed_at), last_error = IF(run_at IS NULL, '', last_error),` + setOrder + `
   run_at = COALESCE(run_at, ` + now + `)`
+}
+
+// NextPositionQuery returns the query for the position of a new message in a quoted table. As a part of the INSERT it would
+// lock the gap that it reads, and two producers would deadlock.
+func NextPositionQuery(table string, message store.NewMessage) (query string, args []any) {
+	query = `SELECT COALESCE(
+  (SELECT MIN(ordering_position) FROM ` + table + sqlbase.ForcePrimaryKey + ` WHERE ordering_key = ? AND source = ? AND event_id = ?),
+  GREATEST(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', ` + now + `), 1 + COALESCE((SELECT ordering_position FROM ` + table + orderHint + `
+    WHERE ordering_key = ? AND source = ? ORDER BY ordering_position DESC LIMIT 1), 0)))`
+	return query, []any{message.OrderingKey, message.Source, message.EventID, message.OrderingKey, message.Source}
+}
+
+const orderHint = " FORCE INDEX (ordering)"
+
+// addArgs returns the arguments of AddMessageStatement.
+func (i inbox) addArgs(ctx context.Context, e store.Executor, message store.NewMessage) ([]any, error) {
+	args := sqlbase.AddMessageArgs(message)
+	if message.OrderingKey == "" {
+		return args, nil
+	}
+	var position int64
+	query, queryArgs := NextPositionQuery(i.Name, message)
+	err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&position) }, query, queryArgs...)
+	return append(args, position), err
 }
 
 // Add implements store.Inbox. A provider is waiting, so on a pool it does without the three round trips of a transaction.
@@ -71,16 +108,17 @@ func (i inbox) Add(ctx context.Context, e store.Executor, message store.NewMessa
 	if err := i.checkPacketLimit(ctx, e, message.Payload); err != nil {
 		return err
 	}
-	args := sqlbase.AddMessageArgs(message)
-	pool, isPool := e.Conn.(*sql.DB)
-	if !isPool {
-		_, err := i.Write(ctx, e, AddMessageStatement(i.Name), args...)
-		return i.WrapError("add the message", err)
+	if pool, isPool := e.Conn.(*sql.DB); isPool {
+		return i.WrapAddError(message, i.addOnPool(ctx, e, pool, message))
 	}
-	return i.WrapError("add the message", i.addOnPool(ctx, e, pool, args))
+	err := i.RunInTx(ctx, e.Conn, store.ReadWrite, func(tx gorm.ConnPool) error {
+		e.Conn = tx
+		return i.addInTx(ctx, e, message)
+	})
+	return i.WrapAddError(message, err)
 }
 
-func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, args []any) error {
+func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, message store.NewMessage) error {
 	conn, err := pool.Conn(ctx)
 	if err != nil {
 		return err
@@ -88,9 +126,12 @@ func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, ar
 	defer conn.Close()
 	e.Conn = conn
 
-	_, err = e.Exec(ctx, AutocommitAddMessageStatement(i.Name), args...)
+	args, err := i.addArgs(ctx, e, message)
+	if err == nil {
+		_, err = e.Exec(ctx, AutocommitAddMessageStatement(i.Name, message), args...)
+	}
 	if lacksAutocommit := hasNumber(recognize(err), erNullValue); lacksAutocommit { // The statement has begun a transaction.
-		_, err = e.Exec(ctx, AddMessageStatement(i.Name), args...)
+		_, err = e.Exec(ctx, AddMessageStatement(i.Name, message), args...)
 		if err == nil {
 			_, err = e.Exec(ctx, "COMMIT")
 		}
@@ -107,9 +148,20 @@ func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.Ne
 	if err := i.checkPacketLimit(ctx, e, message.Payload); err != nil {
 		return err
 	}
-	_, err := e.Exec(ctx, AddMessageStatement(i.Name), sqlbase.AddMessageArgs(message)...)
-	return i.WrapError("add the message", err)
+	return i.WrapAddError(message, i.addInTx(ctx, e, message))
 }
+
+func (i inbox) addInTx(ctx context.Context, e store.Executor, message store.NewMessage) error {
+	args, err := i.addArgs(ctx, e, message)
+	if err != nil {
+		return err
+	}
+	_, err = e.Exec(ctx, AddMessageStatement(i.Name, message), args...)
+	return err
+}
+
+// erNoSuchIndex means that a statement names an index that the migrations have not created yet.
+const erNoSuchIndex errorNumber = 1176
 
 const (
 	// smallestPacket is the lowest max_allowed_packet that a server is likely to have.

@@ -104,6 +104,10 @@ func Catalog(keys store.Table) store.Catalog {
 		InboxProblemsQuery: inboxProblemsQuery(keys.Inbox()),
 		FailuresIndex:      indexOnColumns(keys.Failures(), keys.IndexPrefix()+"_failed_at", "last_at", "source", "event_id"),
 		InboxIndexes:       []store.Index{indexOn(keys.Inbox(), "dead", "(run_at, failed_at, source, event_id, body_hash)", "INDEX_NAME = 'dead'")},
+		OrderingIndexes: []store.Index{
+			indexOn(keys.Inbox(), "ordering", "(ordering_key, source, ordering_position, event_id)", "INDEX_NAME = 'ordering'"),
+			indexOn(keys.Inbox(), "running", "(ordering_key, running, source)", "INDEX_NAME = 'running'"),
+		},
 	}
 }
 
@@ -135,6 +139,7 @@ func inboxProblemsQuery(inbox store.Table) string {
 	const wantedType = `CASE COLUMN_NAME WHEN 'event_id' THEN 'varbinary(1024)' WHEN 'source' THEN 'varbinary(255)'
     WHEN 'body_hash' THEN 'binary(32)' WHEN 'run_at' THEN 'datetime(6)' WHEN 'received_at' THEN 'datetime(6)'
     WHEN 'safe_until' THEN 'datetime(6)' WHEN 'failed_at' THEN 'datetime(6)'
+    WHEN 'ordering_key' THEN 'varbinary(255)' WHEN 'held_until' THEN 'datetime(6)'
     WHEN 'last_error' THEN 'blob' WHEN 'header' THEN 'longblob' WHEN 'body' THEN 'longblob' END`
 	whereTable := WhereTable(inbox)
 	due := indexOn(inbox, "due", "(source, run_at, failed_at, event_id, body_hash, received_at)", "INDEX_NAME = 'due'") // The poll names it.

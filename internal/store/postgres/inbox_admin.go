@@ -227,11 +227,12 @@ func (i inbox) summaries(ctx context.Context, e store.Executor, operation, where
 }
 
 // messageSummaryColumns are the columns that summariesQuery reads from its subquery.
-const messageSummaryColumns = "event_id, source, body_hash, attempts, pauses, running, safe_until, last_error, received_at, run_at, failed_at"
+const messageSummaryColumns = "event_id, source, body_hash, attempts, pauses, running, safe_until, last_error, received_at, run_at, failed_at, " +
+	"ordering_key, ordering_position, held_until"
 
 // firstRows returns a subquery for summariesQuery.
 func (i inbox) firstRows(where, orderBy string, limit int) string {
-	return `SELECT ` + messageSummaryColumns + ` FROM ` + i.name + `
+	return `SELECT ` + messageSummaryColumns + ` FROM ` + i.name + withOrderingColumns + `
   WHERE ` + where + ` ORDER BY ` + orderBy + ` LIMIT ` + strconv.Itoa(limit)
 }
 
@@ -239,17 +240,20 @@ func (i inbox) firstRows(where, orderBy string, limit int) string {
 func summariesQuery(subquery, orderBy string) string {
 	return `SELECT ` + encodedText("event_id") + `, ` + encodedText("source") + `, ` + encodedBytes("body_hash") + `, attempts, pauses, running,
 NOT ` + isSafeToRun + `, ` + encodedText("last_error") + `, ` + encodedTime("statement_timestamp()") + `,
-` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("safe_until") + `
+` + encodedTime("received_at") + `, ` + encodedTime("run_at") + `, ` + encodedTime("failed_at") + `, ` + encodedTime("safe_until") + `,
+` + encodedText("ordering_key") + `, coalesce(ordering_position, 0), ` + isHeld + `
 FROM (` + subquery + `) AS found ORDER BY ` + orderBy
 }
 
 func scanMessageSummary(rows *sql.Rows) (store.MessageSummary, error) {
 	var (
-		m                                store.MessageSummary
-		eventID, source, hash, lastError base64Bytes
+		m                                             store.MessageSummary
+		eventID, source, hash, lastError, orderingKey base64Bytes
 	)
 	err := rows.Scan(&eventID, &source, &hash, &m.Attempts, &m.Pauses, &m.Running, &m.Expired, &lastError, (*hexTime)(&m.ReadAt),
-		(*hexTime)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil))
+		(*hexTime)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil),
+		&orderingKey, &m.OrderingPosition, &m.Held)
+	m.OrderingKey = string(orderingKey)
 	m.Key = store.Key{Source: string(source), EventID: string(eventID)}
 	copy(m.BodyHash[:], hash)
 	m.LastError = string(lastError)

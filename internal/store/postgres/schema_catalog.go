@@ -17,6 +17,7 @@ func Catalog(keys store.Table, indexPrefix string) store.Catalog {
 		InboxProblemsQuery: strings.NewReplacer("{inbox}", regclass(keys.Inbox()), "{keys}", regclass(keys)).Replace(inboxProblemsTemplate),
 		FailuresIndex:      indexOn(keys.Failures(), indexPrefix+"_failed_at", "(last_at)", "last_at"),
 		InboxIndexes:       store.PartialInboxIndexes(keys.Inbox(), indexPrefix, indexOn),
+		OrderingIndexes:    store.PartialOrderingIndexes(keys.Inbox(), indexPrefix, "running", indexOn),
 	}
 }
 
@@ -62,6 +63,7 @@ func indexOn(table store.Table, name, definition string, leading ...string) stor
 		conditions = append(conditions, fmt.Sprintf(format, i, column))
 	}
 	return store.Index{
+		Name:        name,
 		ExistsQuery: "SELECT 1 FROM pg_catalog.pg_index WHERE " + strings.Join(conditions, " AND "),
 		Create:      "CREATE INDEX " + store.QuoteName(name) + " ON " + table.Quoted() + " " + definition,
 	}
@@ -100,5 +102,6 @@ SELECT format('the column %s is %s: want %s', name, pg_catalog.format_type(attty
 FROM t JOIN pg_catalog.pg_attribute ON attrelid = t.oid JOIN (VALUES
   ('event_id', 'text'), ('source', 'text'), ('body_hash', 'bytea'), ('run_at', 'timestamp with time zone'), ('running', 'boolean'),
   ('received_at', 'timestamp with time zone'), ('safe_until', 'timestamp with time zone'),
-  ('failed_at', 'timestamp with time zone'), ('last_error', 'text'), ('header', 'bytea'), ('body', 'bytea')
+  ('failed_at', 'timestamp with time zone'), ('last_error', 'text'), ('header', 'bytea'), ('body', 'bytea'),
+  ('ordering_key', 'text'), ('ordering_position', 'bigint'), ('held_until', 'timestamp with time zone')
 ) AS required (name, type) ON name = attname WHERE pg_catalog.format_type(atttypid, atttypmod) <> type`

@@ -13,7 +13,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Inbox implements store.Inbox, except for adding messages. The queries of operators are in inbox_admin.go.
+// Inbox implements store.Inbox, except for adding messages. The queries of operators are in inbox_admin.go, and those of
+// ordering keys in inbox_order.go.
 //
 // Each statement runs in a transaction of the store, even if it is the only one. At MySQL's default isolation level
 // it would otherwise lock gaps, and block the messages that are being added.
@@ -47,6 +48,10 @@ type Inbox struct {
 	// single source.
 	DeadHint         string
 	DeadOfSourceHint string
+
+	// OrderHint selects the index that has the messages of a sequence in order, and RunningHint the one for those that are running.
+	OrderHint   string
+	RunningHint string
 
 	// NextSource is a query for the first source of any message after its argument, or NULL. It reads only a few pages.
 	NextSource string
@@ -83,12 +88,22 @@ type Inbox struct {
 }
 
 // MessageColumns follows the table's name in the INSERT of a message.
-const MessageColumns = " (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until, last_error, header, body)"
+func MessageColumns(message store.NewMessage) string {
+	const columns = "event_id, source, body_hash, run_at, running, attempts, pauses, received_at, safe_until, last_error, header, body"
+	if message.OrderingKey == "" {
+		return " (" + columns + ")"
+	}
+	return " (" + columns + ", ordering_key, ordering_position)"
+}
 
 // AddMessageArgs returns the arguments of the INSERT of a message: the event ID, the source, the body's hash, the
-// retention in microseconds, the header and the body.
+// retention in microseconds, the header, the body, and the ordering key if there is one.
 func AddMessageArgs(message store.NewMessage) []any {
-	return messageArgs(message.MessageID, message.Retention.Microseconds(), notNull(message.Header), notNull(message.Body))
+	args := messageArgs(message.MessageID, message.Retention.Microseconds(), notNull(message.Header), notNull(message.Body))
+	if message.OrderingKey != "" {
+		args = append(args, message.OrderingKey)
+	}
+	return args
 }
 
 // maxPollRetries covers Galera, which aborts a locking read in favour of a write from another node.
@@ -96,9 +111,10 @@ const maxPollRetries = 5
 
 // Due implements store.Inbox.
 func (i Inbox) Due(ctx context.Context, e store.Executor, sources []string, limit int) ([]store.DueMessage, error) {
-	part := `SELECT event_id, source, body_hash, running, attempts, pauses,
+	part := `SELECT event_id, source, body_hash, running, attempts, pauses, ordering_key,
   CAST(run_at AS CHAR), CAST(received_at AS CHAR), CAST(failed_at AS CHAR), CAST(safe_until AS CHAR), CAST(` + i.Now + ` AS CHAR)
-FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, received_at, failed_at, safe_until FROM ` + i.Name + i.DueHint + `
+FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, received_at, failed_at, safe_until, ordering_key
+  FROM ` + i.Name + i.DueHint + withOrderingColumns + `
   WHERE source = ? AND run_at <= ` + i.EndOfTick + ` ORDER BY run_at LIMIT ` + strconv.Itoa(limit) + i.SkipLocked + `) AS due`
 	query := i.AllowSkipLocked + part + strings.Repeat("\nUNION ALL "+part, len(sources)-1)
 	args := make([]any, len(sources))
@@ -109,12 +125,13 @@ FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, rec
 	var due []store.DueMessage
 	scan := func(rows *sql.Rows) error {
 		var (
-			m    store.DueMessage
-			hash []byte
+			m                 store.DueMessage
+			hash, orderingKey []byte
 		)
-		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Running, &m.Attempts, &m.Pauses,
+		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Running, &m.Attempts, &m.Pauses, &orderingKey,
 			(*Time)(&m.RunAt), (*Time)(&m.ReceivedAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil), (*Time)(&m.ReadAt))
 		copy(m.BodyHash[:], hash)
+		m.OrderingKey = string(orderingKey)
 		due = append(due, m)
 		return err
 	}
@@ -226,6 +243,14 @@ func (i Inbox) WrapError(operation string, err error) error {
 		return &store.InboxSchemaError{Table: i.Table, Cause: err}
 	}
 	return fmt.Errorf("inbox: %s: %w", operation, i.Recognize(err))
+}
+
+// WrapAddError is WrapError for the statements that add a message.
+func (i Inbox) WrapAddError(message store.NewMessage, err error) error {
+	if message.OrderingKey != "" && i.IsMissingObject(err) {
+		return &store.OrderingSchemaError{Table: i.Table, Cause: err}
+	}
+	return i.WrapError("add the message", err)
 }
 
 // whereMessage takes the arguments of messageArgs.

@@ -28,7 +28,7 @@ func (i Inbox) isSafeToRun() Condition {
 
 // Probe implements store.Inbox.
 func (i Inbox) Probe(ctx context.Context, e store.Executor) error {
-	err := i.readBounded(ctx, e, func(*sql.Rows) error { return nil }, i.selectSummaries()+" LIMIT 0")
+	err := i.readBounded(ctx, e, func(*sql.Rows) error { return nil }, i.selectSummaries("")+" LIMIT 0")
 	if i.IsMissingTable(err) {
 		return &store.InboxSchemaError{Table: i.Table, Cause: store.ErrNoInbox}
 	}
@@ -159,7 +159,7 @@ func (i Inbox) DeadLetters(
 		where = where.and(i.Compare(columns, order.Follows(), values))
 	}
 	orderBy := strings.Join(sortedBy, " "+string(order)+", ") + " " + string(order)
-	query := i.selectSummaries() + i.indexHint(scope) + " WHERE " + where.SQL + " ORDER BY " + orderBy + limitTo(limit)
+	query := i.selectSummaries(i.indexHint(scope)) + " WHERE " + where.SQL + " ORDER BY " + orderBy + limitTo(limit)
 	letters, err := summaries(ctx, e, i.readBounded, query, where.args)
 	return letters, i.WrapError("list dead letters", err)
 }
@@ -180,7 +180,7 @@ func (i Inbox) PendingAfter(ctx context.Context, e store.Executor, scope store.S
 	if scope.NotDue {
 		where = where.and(i.isNotDue())
 	}
-	query := i.selectSummaries() + i.indexHint(scope) + " WHERE " + where.SQL + " ORDER BY " + strings.Join(columns, ", ") + limitTo(limit)
+	query := i.selectSummaries(i.indexHint(scope)) + " WHERE " + where.SQL + " ORDER BY " + strings.Join(columns, ", ") + limitTo(limit)
 	pending, err := summaries(ctx, e, i.read, query, where.args)
 	return pending, i.WrapError("list pending messages", err)
 }
@@ -188,7 +188,7 @@ func (i Inbox) PendingAfter(ctx context.Context, e store.Executor, scope store.S
 // Pending implements store.Inbox.
 func (i Inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope, limit int) ([]store.MessageSummary, error) {
 	where := isPending.within(scope)
-	query := i.selectSummaries() + " WHERE " + where.SQL + " ORDER BY run_at" + limitTo(limit)
+	query := i.selectSummaries("") + " WHERE " + where.SQL + " ORDER BY run_at" + limitTo(limit)
 	pending, err := summaries(ctx, e, i.readBounded, query, where.args)
 	return pending, i.WrapError("list pending messages", err)
 }
@@ -196,18 +196,19 @@ func (i Inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope,
 // Find implements store.Inbox. "!" is the character after the space, and an ID contains none below that.
 func (i Inbox) Find(ctx context.Context, e store.Executor, key store.Key, limit int) ([]store.MessageSummary, error) {
 	where := holds("event_id >=", key.EventID).and(holds("event_id <", key.EventID+"!")).and(unindexedSourceIs(key.Source))
-	query := i.selectSummaries() + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY event_id, source, body_hash" + limitTo(limit)
+	query := i.selectSummaries(ForcePrimaryKey) + " WHERE " + where.SQL + " ORDER BY event_id, source, body_hash" + limitTo(limit)
 	found, err := summaries(ctx, e, i.readBounded, query, where.args)
 	return found, i.WrapError("find the messages of an event", err)
 }
 
 func limitTo(limit int) string { return " LIMIT " + strconv.Itoa(limit) }
 
-// selectSummaries returns the beginning of a query for [summaries], up to the table's name.
-func (i Inbox) selectSummaries() string {
+// selectSummaries returns the beginning of a query for [summaries], up to its WHERE clause.
+func (i Inbox) selectSummaries(indexHint string) string {
 	return "SELECT event_id, source, body_hash, attempts, pauses, running, NOT " + i.isSafeToRun().SQL + ", last_error, " +
 		"CAST(" + i.EndOfTick + " AS CHAR), " +
-		"CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(safe_until AS CHAR) FROM " + i.Name
+		"CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(safe_until AS CHAR), " +
+		"ordering_key, COALESCE(ordering_position, 0), " + isHeld + " FROM " + i.Name + indexHint + withOrderingColumns
 }
 
 // readFunc is Inbox.read or Inbox.readBounded.
@@ -217,11 +218,13 @@ func summaries(ctx context.Context, e store.Executor, read readFunc, query strin
 	var found []store.MessageSummary
 	scan := func(rows *sql.Rows) error {
 		var (
-			m    store.MessageSummary
-			hash []byte
+			m                 store.MessageSummary
+			hash, orderingKey []byte
 		)
 		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Attempts, &m.Pauses, &m.Running, &m.Expired, &m.LastError, (*Time)(&m.ReadAt),
-			(*Time)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil))
+			(*Time)(&m.ReceivedAt), (*optionalTime)(&m.RunAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil),
+			&orderingKey, &m.OrderingPosition, &m.Held)
+		m.OrderingKey = string(orderingKey)
 		copy(m.BodyHash[:], hash)
 		found = append(found, m)
 		return err

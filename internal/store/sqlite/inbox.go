@@ -52,25 +52,40 @@ func nextSourceQuery(table string) string {
 
 // AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are those of
 // sqlbase.AddMessageArgs. Some drivers send an empty blob as NULL.
-func AddMessageStatement(table string) string {
-	return "INSERT INTO " + table + sqlbase.MessageColumns + `
+func AddMessageStatement(table string, message store.NewMessage) string {
+	var orderValues, setOrder string
+	if message.OrderingKey != "" {
+		orderValues = ", ?, " + nextPosition(table)
+		setOrder = " ordering_key = excluded.ordering_key, ordering_position = excluded.ordering_position,"
+	}
+	return "INSERT INTO " + table + sqlbase.MessageColumns(message) + `
 VALUES (?, ?, ?, ` + startOfMillisecond + `, FALSE, 0, 0, ` + startOfMillisecond + `,
-  ` + microsecondsFromNow + `, '', COALESCE(?, X''), COALESCE(?, X''))
+  ` + microsecondsFromNow + `, '', COALESCE(?, X''), COALESCE(?, X'')` + orderValues + `)
 ON CONFLICT (event_id, source, body_hash) DO UPDATE
-SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header,
+SET run_at = excluded.run_at, attempts = 0, pauses = 0, safe_until = excluded.safe_until, header = excluded.header,` + setOrder + `
   failed_at = NULL, last_error = '' WHERE run_at IS NULL`
+}
+
+// nextPosition returns an expression for the position of a new message, which reuses the arguments of AddMessageStatement. It is
+// a part of the INSERT, because a transaction that has read can no longer wait for the write lock. With that lock it sees every
+// row, and needs no clock. The plus signs select the primary key.
+func nextPosition(table string) string {
+	return `COALESCE(
+  (SELECT MIN(ordering_position) FROM ` + table + ` WHERE event_id = ?1 AND +source = ?2 AND +ordering_key = ?7),
+  (SELECT MAX(ordering_position) FROM ` + table + ` WHERE ordering_key = ?7 AND source = ?2 AND ordering_position IS NOT NULL) + 1,
+  1)`
 }
 
 // Add implements store.Inbox.
 func (i inbox) Add(ctx context.Context, e store.Executor, message store.NewMessage) error {
-	_, err := i.Write(ctx, e, AddMessageStatement(i.Name), sqlbase.AddMessageArgs(message)...)
-	return i.WrapError("add the message", err)
+	_, err := i.Write(ctx, e, AddMessageStatement(i.Name, message), sqlbase.AddMessageArgs(message)...)
+	return i.WrapAddError(message, err)
 }
 
 // AddJoined implements store.Inbox.
 func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.NewMessage) error {
-	_, err := e.Exec(ctx, AddMessageStatement(i.Name), sqlbase.AddMessageArgs(message)...)
-	return i.WrapError("add the message", err)
+	_, err := e.Exec(ctx, AddMessageStatement(i.Name, message), sqlbase.AddMessageArgs(message)...)
+	return i.WrapAddError(message, err)
 }
 
 // runUninterrupted is RunInTx, except that ctx interrupts no statement. A driver may discard a connection that it has

@@ -115,6 +115,7 @@ func Catalog(keys store.Table) store.Catalog {
 		InboxProblemsQuery: inboxProblemsQuery(keys.Inbox()),
 		FailuresIndex:      indexOn(keys.Failures(), keys.IndexPrefix()+"_failed_at", "(last_at, source, event_id)", "last_at"),
 		InboxIndexes:       store.PartialInboxIndexes(keys.Inbox(), keys.IndexPrefix(), indexOn),
+		OrderingIndexes:    store.PartialOrderingIndexes(keys.Inbox(), keys.IndexPrefix(), "running = TRUE", indexOn),
 	}
 }
 

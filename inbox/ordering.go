@@ -1,0 +1,142 @@
+package inbox
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// The messages that have the same source and ordering key form a sequence. The poll and the scheduler treat them like any
+// others, and no lock is involved:
+//
+//  1. Add gives a message a position after those of its sequence: see store.InboxQueue.
+//  2. Hold. A worker reads the first row of the sequence. If that belongs to another event, the worker postpones its own
+//     message without counting an attempt, and marks it as held.
+//  3. Exclude. After its reservation, the worker checks that no other event of the sequence is running. That can be a later
+//     one, if this message was committed late. Each worker writes before it reads, so at least one of two sees the other.
+//  4. Resume. After an attempt or a hold, the worker makes the first message due if it is held. Of a worker that holds a
+//     message and one that deletes its predecessor, again at least one sees the other. Discarding a dead letter does this too.
+//  5. A crash before step 4 needs no recovery, because a held message also becomes due by itself.
+
+// longestHold limits the delay of step 5.
+const longestHold = time.Hour
+
+// runInOrder is [attempt.run] for a message with an ordering key.
+func (a *attempt) runInOrder(ctx context.Context, record recorder) (ending, error) {
+	isBehind, err := a.isBehindAnother()
+	if err != nil {
+		return notReserved, err
+	}
+	var how ending
+	if isBehind {
+		how, err = a.hold(ctx, record)
+	} else {
+		how, err = a.runExclusively(ctx, record)
+	}
+	if err != nil || how == taken || how == excluded {
+		return how, err
+	}
+	return how, record(a.resumeSequence)
+}
+
+func (a *attempt) isBehindAnother() (bool, error) {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	first, err := a.in.messages.First(ctx, a.in.executor(), a.due.Sequence())
+	return first.HoldsBack(a.due.EventID), err
+}
+
+// hold postpones a message that is not the first of its sequence.
+//
+// A message can be held for longer than the retention. Once it has waited for a while, hold therefore looks for its event's
+// key. A duplicate is settled now, while that key exists. Any other message is safe for another retention.
+func (a *attempt) hold(ctx context.Context, record recorder) (ending, error) {
+	now := a.due.serverTime()
+	age := now.Sub(a.due.ReceivedAt)
+	next := a.due.Schedule
+	limit := a.holdLimit(age)
+	next.RunAt = now.Add(limit - upTo(limit/2)) // A sequence's messages return one by one, and each repeats step 4 for all.
+	next.SafeUntil = a.safeUntil()
+
+	if hasWaited := age > a.holdLimit(0); hasWaited {
+		key, err := a.lookUpKey()
+		switch {
+		case err == nil:
+			a.due.SafeUntil = key.ClaimedAt // If the key is swept just now, the handler still must not run.
+			return a.run(ctx, record)
+		case !errors.Is(err, idempotency.ErrKeyNotFound):
+			return notReserved, fmt.Errorf("inbox: hold a message: %w", err)
+		case !a.isTooOld():
+			next.SafeUntil = now.Add(a.in.retention(a.due.Source))
+		}
+	}
+
+	held, err := a.markHeld(next)
+	switch {
+	case err != nil:
+		return notReserved, err
+	case !held:
+		return taken, nil
+	}
+	return rescheduled, nil
+}
+
+// holdLimit returns the longest delay of a held message. It grows with the age, so that workers rarely revisit a long sequence.
+func (a *attempt) holdLimit(age time.Duration) time.Duration {
+	return min(max(age, a.in.config.Timeout), longestHold, a.in.retention(a.due.Source)/3)
+}
+
+// runExclusively runs the first message of a sequence, unless another is running.
+func (a *attempt) runExclusively(ctx context.Context, record recorder) (ending, error) {
+	if reserved, err := a.reserve(); !reserved {
+		return endingWithoutReservation(err), err
+	}
+	if mustYield, err := a.isOtherRunning(); mustYield || err != nil {
+		return excluded, errors.Join(err, record(a.yield))
+	}
+	return a.runReserved(ctx, record)
+}
+
+func (a *attempt) isOtherRunning() (bool, error) {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	return a.in.messages.IsOtherRunning(ctx, a.in.executor(), a.due.Sequence(), a.due.EventID)
+}
+
+// yield gives the reservation back. The other worker resumes the message when it has finished, unless it is already past
+// that step or has yielded too, so the delay is short.
+func (a *attempt) yield() error {
+	next := a.due.Schedule
+	next.RunAt = a.due.serverTime().Add(min(a.in.config.PollInterval, time.Second))
+	next.SafeUntil = a.safeUntil()
+	_, err := a.markHeld(next)
+	return err
+}
+
+func (a *attempt) markHeld(next store.Schedule) (bool, error) {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	return a.in.messages.Hold(ctx, a.in.executor(), a.due.MessageID, a.reservedUntil, next)
+}
+
+// leaveSequence is for a message whose event was processed with a different payload. Its dead letter must hold nothing back.
+func (a *attempt) leaveSequence() error {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	return a.in.messages.ClearPosition(ctx, a.in.executor(), a.due.MessageID)
+}
+
+// resumeSequence makes the first message of the sequence due if it is held, and has this process poll for it.
+func (a *attempt) resumeSequence() error {
+	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
+	defer cancel()
+	resumed, err := store.ResumeSequence(ctx, a.in.messages, a.in.executor(), a.due.Sequence())
+	if resumed {
+		a.in.wakeups.wake(a.due.Source)
+	}
+	return err
+}

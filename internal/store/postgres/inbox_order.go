@@ -1,0 +1,128 @@
+package postgres
+
+import (
+	"context"
+	"strconv"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// Both indexes of ordering keys are partial, and each query here implies the condition of at most one. The planner therefore
+// cannot choose the other, and filter a whole sequence.
+
+// withOrderingColumns follows the table in a query that must also work without the migration for ordering keys. If the table has
+// these columns, the join matches nothing and they keep their values. Otherwise it supplies them. A running process
+// therefore sees the first key after the migration, which it could miss if it had looked for the columns beforehand.
+const withOrderingColumns = ` NATURAL LEFT JOIN (SELECT NULL::text AS ordering_key, NULL::bigint AS ordering_position, NULL::timestamptz AS held_until) AS absent`
+
+const isHeld = "(run_at = held_until) IS TRUE"
+
+// NextPositionQuery returns the query for the position of a new message in a quoted table. It takes no lock.
+func NextPositionQuery(table string, message store.NewMessage) (query string, args []any) {
+	var p params
+	inSequence := p.isInSequence(message.Sequence())
+	// The addition keeps the planner from reading the sequence in order, instead of using the primary key.
+	query = `SELECT coalesce(
+  (SELECT min(ordering_position + 0) FROM ` + table + ` WHERE ` + inSequence + ` AND event_id = ` + p.text(message.EventID) + `),
+  greatest((extract(epoch FROM statement_timestamp()) * 1000000)::bigint, 1 + (SELECT ordering_position FROM ` + table + inIndexOrder + `
+    WHERE ` + inSequence + ` AND ordering_position IS NOT NULL ORDER BY ordering_position DESC LIMIT 1)))`
+	return query, p.args
+}
+
+// nextPosition returns zero for a message without an ordering key.
+func (i inbox) nextPosition(ctx context.Context, e store.Executor, message store.NewMessage) (position int64, err error) {
+	if message.OrderingKey == "" {
+		return 0, nil
+	}
+	query, args := NextPositionQuery(i.name, message)
+	err = e.Query(ctx, scanInto(&position), query, args...)
+	if isSchemaMismatch(err) {
+		return 0, &store.OrderingSchemaError{Table: i.table, Cause: err}
+	}
+	return position, i.wrapError("add the message", err)
+}
+
+// First implements store.Inbox.
+func (i inbox) First(ctx context.Context, e store.Executor, sequence store.Sequence) (store.FirstMessage, error) {
+	var p params
+	query := `SELECT ` + encodedText("event_id") + `, ` + isHeld + `, ` + isDead + ` FROM (
+  SELECT event_id, run_at, held_until FROM ` + i.name + inIndexOrder + `
+  WHERE ` + p.isInSequence(sequence) + ` AND ordering_position IS NOT NULL ORDER BY ordering_position, event_id LIMIT 1) AS first`
+	var first store.FirstMessage
+	var eventID base64Bytes
+	err := e.Query(ctx, scanInto(&eventID, &first.IsHeld, &first.IsDead), query, p.args...)
+	first.EventID = string(eventID)
+	return first, i.wrapError("find the first message of an ordering key", err)
+}
+
+// IsOtherRunning implements store.Inbox. With "IS TRUE", the planner cannot use the index on run_at.
+func (i inbox) IsOtherRunning(ctx context.Context, e store.Executor, sequence store.Sequence, eventID string) (bool, error) {
+	var p params
+	query := `SELECT count(*) > 0 FROM ` + i.name + `
+WHERE ` + p.isInSequence(sequence) + ` AND running AND (` + isNotDue + `) IS TRUE AND event_id <> ` + p.text(eventID)
+	var found bool
+	err := e.Query(ctx, scanInto(&found), query, p.args...)
+	return found, i.wrapError("find the running messages of an ordering key", err)
+}
+
+// Hold implements store.Inbox.
+func (i inbox) Hold(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule) (bool, error) {
+	var p params
+	until := p.time(next.RunAt)
+	query := `UPDATE ` + i.name + ` SET run_at = ` + until + `, held_until = ` + until + `, running = false,
+  attempts = ` + p.add(next.Attempts, "int") + `, pauses = ` + p.add(next.Pauses, "int") + `, safe_until = ` + p.time(next.SafeUntil) + `
+WHERE ` + p.isUnchangedMessage(id, from)
+	changed, err := e.Exec(ctx, query, p.args...)
+	if isConflict(err) { // As in Reserve.
+		return false, nil
+	}
+	return changed > 0, i.wrapError("hold a message", err)
+}
+
+// Resume implements store.Inbox.
+func (i inbox) Resume(ctx context.Context, e store.Executor, key store.Key) error {
+	var p params
+	query := `UPDATE ` + i.name + ` SET run_at = statement_timestamp(), held_until = NULL WHERE ` + p.isEvent(key) + ` AND ` + isHeld
+	_, err := e.Exec(ctx, query, p.args...)
+	if isConflict(err) { // Normally another worker was first, but the error does not prove that.
+		_, err = i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	}
+	return i.wrapError("resume a held message", err)
+}
+
+// ClearPosition implements store.Inbox.
+func (i inbox) ClearPosition(ctx context.Context, e store.Executor, id store.MessageID) error {
+	var p params
+	query := `UPDATE ` + i.name + ` SET ordering_position = NULL WHERE ` + p.isMessage(id)
+	_, err := e.Exec(ctx, query, p.args...)
+	return i.wrapError("clear the position of a message", err)
+}
+
+// CountHeldBack implements store.Inbox.
+func (i inbox) CountHeldBack(ctx context.Context, e store.Executor, message store.MessageSummary, limit int64) (int64, error) {
+	var p params
+	position := p.add(message.OrderingPosition, "bigint")
+	eventID := p.text(message.EventID)
+	query := `SELECT count(*) FROM (SELECT 1 FROM ` + i.name + ` WHERE ` + p.isInSequence(message.Sequence()) + ` AND num_nulls(run_at) = 0
+  AND ordering_position >= ` + position + ` AND (ordering_position > ` + position + ` OR event_id > ` + eventID + `) AND event_id <> ` + eventID + `
+  LIMIT ` + strconv.FormatInt(limit, 10) + `) AS later`
+	var count int64
+	_, err := runBounded(ctx, i, e, func(q store.Querier) ([]struct{}, error) {
+		return nil, forEachRow(ctx, q, scanInto(&count), query, p.args...)
+	})
+	return count, i.wrapError("count held messages", err)
+}
+
+// ForceSequence implements store.Inbox.
+func (i inbox) ForceSequence(ctx context.Context, e store.Executor, sequence store.Sequence) error {
+	var p params
+	query := `UPDATE ` + i.name + ` SET safe_until = NULL
+WHERE ` + p.isInSequence(sequence) + ` AND ordering_position IS NOT NULL AND num_nulls(run_at) = 0 AND NOT ` + isSafeToRun
+	_, err := i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	return i.wrapError("force the messages of an ordering key", err)
+}
+
+func (p *params) isInSequence(sequence store.Sequence) string {
+	return "ordering_key = " + p.text(sequence.OrderingKey) + " AND source = " + p.text(sequence.Source)
+}

@@ -1,0 +1,85 @@
+package sqlbase
+
+import (
+	"context"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// withOrderingColumns follows the table in a query that must also work without the migration for ordering keys. If the table has
+// these columns, the join matches nothing and they keep their values. Otherwise it supplies them. A running process
+// therefore sees the first key after the migration, which it could miss if it had looked for the columns beforehand.
+// Without the LIMIT, MariaDB would use a join buffer, and sort the whole backlog.
+const withOrderingColumns = " NATURAL LEFT JOIN (SELECT NULL AS ordering_key, NULL AS ordering_position, NULL AS held_until LIMIT 0) AS absent"
+
+const isHeld = "COALESCE(run_at = held_until, FALSE)"
+
+// whereSequence takes an ordering key and a source. The last condition is that of SQLite's partial index.
+const whereSequence = " WHERE ordering_key = ? AND source = ? AND ordering_position IS NOT NULL"
+
+// First implements store.Inbox.
+func (i Inbox) First(ctx context.Context, e store.Executor, sequence store.Sequence) (store.FirstMessage, error) {
+	query := "SELECT event_id, " + isHeld + ", " + isDead.SQL + " FROM " + i.Name + i.OrderHint + whereSequence +
+		" ORDER BY ordering_position, event_id LIMIT 1"
+	var first store.FirstMessage
+	err := i.read(ctx, e, scanInto(&first.EventID, &first.IsHeld, &first.IsDead), query, sequence.OrderingKey, sequence.Source)
+	return first, i.WrapError("find the first message of an ordering key", err)
+}
+
+// IsOtherRunning implements store.Inbox. The plus sign keeps SQLite from using the index on run_at.
+func (i Inbox) IsOtherRunning(ctx context.Context, e store.Executor, sequence store.Sequence, eventID string) (bool, error) {
+	query := "SELECT COUNT(*) > 0 FROM " + i.Name + i.RunningHint +
+		" WHERE ordering_key = ? AND source = ? AND running = TRUE AND +" + i.isNotDue().SQL + " AND event_id <> ?"
+	var found bool
+	err := i.read(ctx, e, scanInto(&found), query, sequence.OrderingKey, sequence.Source, eventID)
+	return found, i.WrapError("find the running messages of an ordering key", err)
+}
+
+// Hold implements store.Inbox.
+func (i Inbox) Hold(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule) (bool, error) {
+	update := "UPDATE " + i.Name + ForcePrimaryKey +
+		" SET run_at = ?, held_until = ?, running = FALSE, attempts = ?, pauses = ?, safe_until = ?" + i.whereUnchanged()
+	until := timeOrNull(next.RunAt)
+	values := []any{until, until, int64(next.Attempts), int64(next.Pauses), timeOrNull(next.SafeUntil)}
+	changed, err := i.writeInline(ctx, e, update, append(values, messageArgs(id, timeOrNull(from))...)...)
+	if i.IsConflict(err) { // As in Reserve.
+		return false, nil
+	}
+	return changed > 0, i.WrapError("hold a message", err)
+}
+
+// Resume implements store.Inbox.
+func (i Inbox) Resume(ctx context.Context, e store.Executor, key store.Key) (err error) {
+	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.Now + ", held_until = NULL WHERE event_id = ? AND source = ? AND " + isHeld
+	for range store.BatchAttempts {
+		_, err = i.writeInline(ctx, e, update, key.EventID, key.Source)
+		if !i.IsConflict(err) {
+			break
+		}
+	}
+	return i.WrapError("resume a held message", err)
+}
+
+// ClearPosition implements store.Inbox.
+func (i Inbox) ClearPosition(ctx context.Context, e store.Executor, id store.MessageID) error {
+	_, err := i.Write(ctx, e, "UPDATE "+i.Name+ForcePrimaryKey+" SET ordering_position = NULL"+whereMessage, messageArgs(id)...)
+	return i.WrapError("clear the position of a message", err)
+}
+
+// CountHeldBack implements store.Inbox.
+func (i Inbox) CountHeldBack(ctx context.Context, e store.Executor, message store.MessageSummary, limit int64) (int64, error) {
+	follows := i.Compare([]string{"ordering_position", "event_id"}, ">", []any{message.OrderingPosition, message.EventID})
+	where := follows.and(holds("event_id <>", message.EventID)).and(Condition{SQL: "+" + isPending.SQL})
+	query := "SELECT COUNT(*) FROM (SELECT 1 FROM " + i.Name + i.OrderHint + whereSequence + " AND " + where.SQL + " LIMIT ?) AS later"
+	var count int64
+	err := i.readBounded(ctx, e, scanInto(&count), query, append([]any{message.OrderingKey, message.Source}, where.ArgsWith(limit)...)...)
+	return count, i.WrapError("count held messages", err)
+}
+
+// ForceSequence implements store.Inbox.
+func (i Inbox) ForceSequence(ctx context.Context, e store.Executor, sequence store.Sequence) error {
+	update := "UPDATE " + i.Name + i.OrderHint + " SET safe_until = NULL" + whereSequence + " AND +" + isPending.SQL + " AND NOT " + i.isSafeToRun().SQL
+	_, err := i.writeBatch(ctx, e, update, []any{sequence.OrderingKey, sequence.Source})
+	return i.WrapError("force the messages of an ordering key", err)
+}
