@@ -140,7 +140,7 @@ func (i installation) gooseProvider(dir string) *goose.Provider {
 	return provider
 }
 
-// goose exports the inbox's file to a directory that already has the others.
+// goose exports the inbox's files to a directory that already has the others. It rolls all of those back.
 func (i installation) goose() migrationTool {
 	dir := i.t.TempDir()
 	up := func(opts ...migrations.Option) error {
@@ -153,8 +153,13 @@ func (i installation) goose() migrationTool {
 		return err
 	}
 	down := func() error {
-		_, err := i.gooseProvider(dir).Down(i.t.Context())
-		return err
+		provider := i.gooseProvider(dir)
+		for {
+			result, err := provider.Down(i.t.Context())
+			if err != nil || strings.HasSuffix(result.Source.Path, "_create_idempotency_keys_inbox.sql") {
+				return err
+			}
+		}
 	}
 	return migrationTool{up: up, down: down}
 }

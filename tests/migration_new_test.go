@@ -176,7 +176,7 @@ func TestExportsAfterTheSingleMigrationAddOnlyWhatIsMissing(t *testing.T) {
 			first := requireExport(t, 1, migrations.ExportNew, dir, dialect)
 			requireNoError(t, os.Rename(first[0], filepath.Join(dir, "001_keys.sql")))
 			requireExport(t, 0, later, dir, dialect)
-			requireExport(t, 1, later, dir, dialect, migrations.WithInbox())
+			requireExport(t, perDatabase[int]{postgres: 3, mysql: 2, sqlite: 2}.of(t), later, dir, dialect, migrations.WithInbox())
 
 			_, err := i.gooseProvider(dir).Up(t.Context())
 			requireNoError(t, err)

@@ -224,3 +224,31 @@ func TestSuggestedCommandsSayWhatElseTheyDelete(t *testing.T) {
 		})
 	})
 }
+
+func TestEventPageShowsWhatHoldsAKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		const key = "<b>order</b>"
+		i.deliverMessage(inbox.Message{Source: "shopify", ID: "<placed>", OrderingKey: key}, idempotency.Permanent(errors.New("out of stock")))
+		i.deliverMessage(inbox.Message{Source: "shopify", ID: "paid", OrderingKey: key}, nil)
+		h := i.ui(allEnabled)
+		checkPages(t, h, []pageCheck{
+			{
+				target:  "/?event=paid&source=shopify",
+				want:    []string{"&lt;b&gt;order", `the dead letter <a href="?event=%3Cplaced%3E&amp;source=shopify"><bdi>&lt;placed&gt;<`, "confirm=cancel"},
+				notWant: []string{key, "confirm=retry", "Holds back"},
+			},
+			{target: "/?event=%3Cplaced%3E&source=shopify", want: []string{"Holds back", ">1 later message<"}, notWant: []string{"Waits for"}},
+			{target: "/?pending", want: []string{">held back<", "0 failing"}, notWant: []string{"confirm=retry"}},
+			{target: "/?confirm=discard&dead", want: []string{"The messages that they hold back continue."}},
+			{target: "/", want: []string{"dead-letters"}, notWant: []string{"stalled-inbox", "failing-messages"}},
+		})
+
+		serve(h, newPost("/", confirm(t, h, "/?confirm=discard&dead", "Discard 1 dead letter?").Encode()))
+		i.work()
+		if len(i.processed) != 1 {
+			t.Errorf("processed %q, want the held message", i.processed)
+		}
+	})
+}

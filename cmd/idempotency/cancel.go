@@ -16,7 +16,8 @@ import (
 
 const cancelHelp = `Stop pending messages of the inbox, for example after a bad deploy. They become
 dead letters, with the reason "` + store.CancelReason + `". Nothing is deleted:
-"idempotency retry" releases them, and "idempotency discard" deletes them.
+"idempotency retry" releases them, and "idempotency discard" deletes them. Until
+then, they hold back the later messages with the same ordering key.
 
 A redelivery revives a cancelled message, and so does adding it again. Repeat
 the command once you have stopped whatever sends the messages. "show" still
@@ -127,6 +128,9 @@ func (c *cancelCommand) apply(command *cobra.Command, t target, matches triage.S
 	}
 	if done.Cancelled > 0 {
 		printNotes(command, `Cancelled messages are dead letters. Release them with "idempotency retry", or delete them with "idempotency discard".`)
+	}
+	if done.Cancelled > 0 && matches.Ordered > 0 {
+		printNotes(command, "Until then, they hold back the later messages with the same ordering key.")
 	}
 	return done, incompleteCancellation(done)
 }

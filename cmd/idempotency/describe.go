@@ -96,12 +96,30 @@ type inboxMessage struct {
 	// NextAttemptAt is null for a dead letter. While an attempt is running, it is the end of its reservation.
 	NextAttemptAt *time.Time `json:"next_attempt_at"`
 	NeedsForce    bool       `json:"needs_force"`
+	// OrderingKey is null if the message has none. Held reports that a worker has postponed it for an earlier message.
+	OrderingKey *string `json:"ordering_key"`
+	Held        bool    `json:"held"`
+	// Only show sets WaitsFor, an event ID, and HoldsBack, a number of messages.
+	WaitsFor  string `json:"waits_for,omitempty"`
+	HoldsBack int64  `json:"holds_back,omitempty"`
 	// Payload is null without show --payload.
 	Payload *messagePayload `json:"payload"`
 }
 
 func describeMessage(event triage.Event) inboxMessage {
-	m := inboxMessage{State: event.State, ReceivedAt: event.FirstAt.UTC(), Attempts: event.Attempts, Running: event.IsRunning(), NeedsForce: event.Expired}
+	m := inboxMessage{
+		State:      event.State,
+		ReceivedAt: event.FirstAt.UTC(),
+		Attempts:   event.Attempts,
+		Running:    event.IsRunning(),
+		NeedsForce: event.Expired,
+		Held:       event.IsHeld(),
+		WaitsFor:   event.WaitsFor,
+		HoldsBack:  event.HoldsBack,
+	}
+	if event.OrderingKey != "" {
+		m.OrderingKey = &event.OrderingKey
+	}
 	if !event.FailedAt.IsZero() {
 		m.FailedAt = utc(event.FailedAt)
 		m.LastError = &event.Error

@@ -15,7 +15,7 @@ import (
 
 const discardHelp = `Delete dead letters and dismiss failures that need no processing, for example
 because you have settled their events by hand. A dead letter's payload is
-deleted permanently.
+deleted permanently, and the messages that it has held back continue.
 
 No idempotency key is stored, so a later delivery of the event is processed.
 Pending messages are never deleted: to stop them, use "idempotency cancel".

@@ -196,11 +196,16 @@ func recoveryNotes(events []triage.Event, summary triage.Summary) []string {
 		notes = append(notes, `To see a whole error and its payload, run "idempotency show ID --payload".`,
 			`After a fix, run "idempotency retry" with --source, --error or --all.`)
 	}
+	if slices.ContainsFunc(events, hasOrderingKey) {
+		notes = append(notes, `A dead letter with an ordering key holds back the later messages of that key. "idempotency show ID" prints how many.`)
+	}
 	if summary.Expired > 0 {
 		notes = append(notes, "Retrying "+quantity(summary.Expired, "dead letter")+" needs --force, because the keys may have expired.")
 	}
 	return notes
 }
+
+func hasOrderingKey(event triage.Event) bool { return event.OrderingKey != "" }
 
 // listPending prints the messages that the inbox will process or retry.
 func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) error {
@@ -235,6 +240,9 @@ func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) e
 	}
 	if slices.ContainsFunc(messages, isStalled) {
 		printNotes(command, stalledAdvice)
+	}
+	if slices.ContainsFunc(messages, triage.Event.IsHeld) {
+		printNotes(command, `A message is held back by an earlier one with its ordering key, which "idempotency show ID" names.`)
 	}
 	return err
 }
@@ -314,8 +322,11 @@ func printPendingTable(out io.Writer, columns int, messages []triage.Event) {
 	rows := [][]string{{fmt.Sprintf(firstColumn, "next attempt", "attempts"), "source", "event", "last error"}}
 	for _, message := range messages {
 		next := formatTime(message.NextAttempt.UTC())
-		if message.IsRunning() {
+		switch {
+		case message.IsRunning():
 			next = "running"
+		case message.IsHeld():
+			next = "held back"
 		}
 		rows = append(rows, []string{
 			fmt.Sprintf(firstColumn, next, message.Attempts),

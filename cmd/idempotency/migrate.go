@@ -134,7 +134,12 @@ func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
 	} else {
 		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table)
 	}
-	if m.inbox {
+	switch {
+	case !m.inbox:
+	case err == nil && !statuses[len(statuses)-1].Applied():
+		fmt.Fprintf(command.OutOrStdout(), "%s is usable, but a migration for ordering keys is still pending.\n", m.table.Inbox())
+		printNotes(command, "Run this command again, as a role that owns the table.")
+	default:
 		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table.Inbox())
 	}
 
@@ -275,8 +280,9 @@ func (m *migrator) confirmRollback(command *cobra.Command, applied []int64) erro
 		return errors.New("nothing to roll back: no migration is recorded as applied")
 	}
 	if slices.Contains(applied, firstInboxVersion) {
-		const question = "Rolling back migration %d drops the inbox table %s if it is empty, and keeps the keys. Continue?"
-		return confirm(command, fmt.Sprintf(question, firstInboxVersion, m.table.Inbox()))
+		const question = "Rolling back %s drops the inbox table %s if it is empty, and keeps the keys. Continue?"
+		ofInbox := applied[slices.Index(applied, firstInboxVersion):]
+		return confirm(command, fmt.Sprintf(question, nameMigrations(ofInbox), m.table.Inbox()))
 	}
 	later := slices.DeleteFunc(slices.Clone(applied), func(version int64) bool { return version == 1 })
 	if len(later) == 0 {
@@ -327,7 +333,8 @@ func nameMigrations(versions []int64) string {
 	if len(numbers) == 1 {
 		return "migration " + numbers[0]
 	}
-	return "migrations " + strings.Join(numbers, " and ")
+	last := len(numbers) - 1
+	return "migrations " + strings.Join(numbers[:last], ", ") + " and " + numbers[last]
 }
 
 func (m *migrator) newStatus() *cobra.Command {

@@ -29,6 +29,9 @@ could be processed twice. Check that it was never processed, and pass --force.
 For one event, --force also ends the reservation of a killed worker. If that
 worker is in fact running, an external call may be made twice.
 
+A retried message keeps its place among those with its ordering key. --force
+also covers the expired messages that it holds back.
+
 If the workers are slower than --rate, new messages of the same source wait
 behind the retried ones. To change the rate of an earlier retry, repeat it.
 
@@ -119,6 +122,11 @@ func (r *retryCommand) plan(command *cobra.Command, args []string, db *gorm.DB) 
 	if r.force && t.event != nil {
 		kinds |= triage.Running
 	}
+	if t.event != nil {
+		if _, hasPredecessor := heldMessage(*t.event); !hasPredecessor { // A killed worker may not have resumed the key.
+			kinds |= triage.Held
+		}
+	}
 	messages, err := r.count(command, t, kinds)
 	return retryPlan{target: t, messages: messages, failures: failures.Failures}, err
 }
@@ -195,6 +203,9 @@ func (r *retryCommand) planNotes(plan retryPlan) []string {
 		notes = append(notes, fmt.Sprintf("--force includes %s whose key may have expired. If such an event has been processed, it is processed again.",
 			quantity(plan.messages.Expired, "message")))
 	}
+	if r.force && plan.messages.Ordered > 0 {
+		notes = append(notes, "--force also covers the pending messages with the same ordering keys, if they have expired.")
+	}
 	return notes
 }
 
@@ -256,7 +267,11 @@ func describeFailuresWithoutPayload(count int64) string {
 
 // cannotRetry returns the reason why an event has neither a dead letter nor a waiting message.
 func cannotRetry(event triage.Record) error {
+	held, isHeld := heldMessage(event)
 	switch {
+	case isHeld && !event.Has(triage.Retryable):
+		return fmt.Errorf("nothing was changed, because %v waits for %s, which has the same ordering key. "+
+			"It runs once the earlier messages have been processed or discarded", event.Key, describePredecessor(held))
 	case event.Has(triage.Running):
 		return fmt.Errorf("%v needs no retry: a worker has started an attempt. If that fails, the inbox retries it or makes it a dead letter. "+
 			"If the worker was killed, end its reservation with --force", event.Key)
@@ -303,8 +318,8 @@ type retryCounts struct {
 func (r *retryCommand) result(ctx context.Context, plan retryPlan, done triage.Counts, err error) retryResult {
 	return retryResult{
 		outcome:        r.outcomeOf(ctx, plan.messages, err),
-		Matched:        retryCounts{Dead: plan.messages.Dead, Waiting: plan.messages.Waiting, Running: plan.messages.Running},
-		Retried:        retryCounts{Dead: done.Dead, Waiting: done.Waiting, Running: done.Running},
+		Matched:        retryCounts{Dead: plan.messages.Dead, Waiting: plan.messages.Waiting + plan.messages.Held, Running: plan.messages.Running},
+		Retried:        retryCounts{Dead: done.Dead, Waiting: done.Waiting + done.Held, Running: done.Running},
 		SkippedExpired: done.Expired,
 		WithoutPayload: plan.failures,
 		SpreadSeconds:  triage.Spread(done.Total(), r.rate).Seconds(),

@@ -30,6 +30,8 @@ For some sources, the stored ID has more parts:
   grpc    METHOD "CALLER" IDEMPOTENCY_KEY
 
 If the ID arrived with different payloads, the others are listed under "also".
+"ordering" has a message's ordering key, the message that it waits for, and how
+many it holds back.
 
 Only pending messages and dead letters have a payload. On a terminal, --payload
 prints its URL, headers and first 64 KiB. A file or a pipe gets only the body,

@@ -121,13 +121,37 @@ func attemptFields(event triage.Event) []field {
 	if event.State != "" {
 		attempts = humanize.Comma(event.Attempts)
 	}
-	return []field{
+	fields := []field{
 		{name: "received", value: timeLine(event.FirstAt)},
 		{name: "attempts", value: attempts},
 		{name: "failed", value: timeLine(event.FailedAt)},
 		{name: "error", value: errorLines(event)},
 		{name: "retry", value: retryLine(event)},
 	}
+	return append(fields, orderFields(event)...)
+}
+
+// orderFields is empty for an event without an ordering key.
+func orderFields(event triage.Event) []field {
+	if event.OrderingKey == "" {
+		return nil
+	}
+	fields := []field{{name: "ordering", value: fmt.Sprintf("key %q", event.OrderingKey), isCopied: true}}
+	if event.WaitsFor != "" {
+		fields = append(fields, field{name: "ordering", value: "waits for " + describePredecessor(event), isCopied: true})
+	}
+	if event.HoldsBack > 0 {
+		fields = append(fields, field{name: "ordering", value: "holds back " + event.HeldBackText()})
+	}
+	return fields
+}
+
+// describePredecessor names the message that a held one waits for.
+func describePredecessor(event triage.Event) string {
+	if event.WaitsForDead {
+		return fmt.Sprintf("the dead letter %q", event.WaitsFor)
+	}
+	return fmt.Sprintf("the pending message %q", event.WaitsFor)
 }
 
 func timeLine(at time.Time) string {
@@ -165,9 +189,11 @@ func retryLine(event triage.Event) string {
 	case event.IsRunning():
 		return "an attempt is running, and is reserved until " + event.NextAttempt.UTC().Format(time.RFC3339) +
 			"; if its worker was killed, --force ends that"
+	case event.WaitsFor != "" && event.Attempts == 0:
+		return "none needed: it runs after the earlier messages of its ordering key"
 	case event.Expired:
 		return "becomes a dead letter at " + timeLine(event.NextAttempt) + "; " + forced
-	case event.Kind == triage.Waiting:
+	case event.Kind == triage.Waiting, event.IsHeld():
 		return "at " + timeLine(event.NextAttempt)
 	}
 	return "waiting for a worker since " + timeLine(event.NextAttempt)
@@ -243,6 +269,9 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 	if len(event.Messages) > 0 && !s.showsPayload {
 		suggest("See the payload", "show --payload")
 	}
+	if held, isHeld := heldMessage(event); isHeld {
+		suggestions = append(suggestions, suggestion{purpose: "See the message that it waits for", line: s.commandLine("show", held.WaitsForKey())})
+	}
 	retryable := slices.DeleteFunc(slices.Clone(event.Messages), func(m triage.Event) bool { return m.Kind&triage.Retryable == 0 })
 	switch {
 	case len(retryable) == 0 || event.IsCommitted() || event.Holder != nil:
@@ -262,6 +291,16 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 		suggest("If the event is not needed, or was settled by hand, discard it", "discard")
 	}
 	printSuggestions(command, suggestions)
+}
+
+// heldMessage returns a message of the event that waits for an earlier one.
+func heldMessage(event triage.Record) (triage.Event, bool) {
+	for _, message := range event.Messages {
+		if message.WaitsFor != "" {
+			return message, true
+		}
+	}
+	return triage.Event{}, false
 }
 
 const stalledAdvice = "Workers are not keeping up, or none is running. Check that a process calls Inbox.Run with a handler for the source."

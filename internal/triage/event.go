@@ -122,7 +122,7 @@ func (t Triage) messagesOf(ctx context.Context, key store.Key) ([]Event, error) 
 		return nil, err
 	}
 	messages := slices.Concat(pending, dead)
-	return messages, t.AddOrder(ctx, messages)
+	return messages, t.addOrder(ctx, messages)
 }
 
 func (t Triage) rowOf(ctx context.Context, key store.Key) (row *store.Record, err error) {
@@ -173,7 +173,7 @@ type Event struct {
 	OrderingKey      string
 	orderingPosition int64
 
-	// Order is set only by [Triage.Load] and [Triage.AddOrder].
+	// Order is set only by [Triage.Load].
 	Order
 }
 

@@ -20,8 +20,8 @@ type Order struct {
 	HoldsBack int64
 }
 
-// AddOrder sets the Order of each message.
-func (t Triage) AddOrder(ctx context.Context, messages []Event) (err error) {
+// addOrder sets the Order of each message.
+func (t Triage) addOrder(ctx context.Context, messages []Event) (err error) {
 	for i, message := range messages {
 		messages[i].Order, err = t.orderOf(ctx, message)
 		if err != nil {
@@ -55,6 +55,17 @@ func (t Triage) CountHeldBack(ctx context.Context, row store.MessageSummary) (in
 		return 0, nil
 	}
 	return t.inbox.CountHeldBack(ctx, t.pool, row, MaxHeldBack)
+}
+
+// HeldBackText returns HoldsBack as a phrase, such as "3 later messages".
+func (o Order) HeldBackText() string {
+	switch o.HoldsBack {
+	case 1:
+		return "1 later message"
+	case MaxHeldBack:
+		return "at least " + store.WithCommas(o.HoldsBack) + " later messages"
+	}
+	return store.WithCommas(o.HoldsBack) + " later messages"
 }
 
 // WaitsForKey returns the key of the event in WaitsFor.

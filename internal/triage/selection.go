@@ -86,7 +86,7 @@ func (s Selection) failedAfterCount(message Event) bool {
 
 // receivedAfterCount is expiredAfterCount for the receipt of a pending message, or its return from the dead letters.
 func (s Selection) receivedAfterCount(message Event) bool {
-	isRevived := message.hasAllAttempts && message.NextAttempt.After(s.Counted.Queued)
+	isRevived := message.hasAllAttempts && !message.IsHeld() && message.NextAttempt.After(s.Counted.Queued)
 	return s.wasCounted() && (isRevived || message.FirstAt.After(s.Counted.Receipt))
 }
 

@@ -58,6 +58,9 @@ type Summary struct {
 	// Cancelled is the number of messages that an operator has cancelled.
 	Cancelled int64
 
+	// Ordered is the number of messages that have an ordering key.
+	Ordered int64
+
 	// RunningKeys has the keys of up to maxRunningKeys running messages.
 	RunningKeys []store.Key
 
@@ -196,6 +199,9 @@ func (s *summarizer) add(event Event) {
 	}
 	if event.Reason() == store.CancelReason {
 		s.Cancelled++
+	}
+	if event.OrderingKey != "" {
+		s.Ordered++
 	}
 	if event.IsRunning() && len(s.RunningKeys) < maxRunningKeys {
 		s.RunningKeys = append(s.RunningKeys, event.Key)

@@ -94,6 +94,26 @@ func TestInboxPageExtendsTheQuickStart(t *testing.T) {
 	q.runTests()
 }
 
+func TestOrderingExtendsTheQuickStart(t *testing.T) {
+	t.Parallel()
+	const page = "docs/inbox.md"
+	q := newQuickStart(t)
+	gormtest.MigrateInbox(t, q.db)
+	q.program = withImports(t, q.program, "fmt", "time", inboxPackage)
+	q.program = insertBefore(t, q.program, "\tmux := ", printed(t, page, "inbox.New"))
+	q.addToRun(page, "in.Webhook")
+	q.program = insertBefore(t, q.program, `mux.Handle("POST /webhooks/github"`, printed(t, page, "github.OrderingKey"))
+	q.program = insertBefore(t, q.program, "eventID string", "in *inbox.Inbox, ")
+	q.program = insertBefore(t, q.program, "r.PathValue", "in, ")
+	q.program = insertBefore(t, q.program, "return idempotency.Respond", printed(t, page, `"placed", "paid"`))
+
+	q.start()
+	q.shell(printed(t, "README.md", "curl "))
+	q.shell(`echo '{"ref": "main"}' | idempotency deliver http://` + documentedAddress + "/webhooks/github --sender github --body -")
+	q.waitForRows(2, "idempotency_keys_inbox WHERE ordering_key = '1'")
+	q.waitForRows(1, "idempotency_keys_inbox WHERE ordering_key = 'main'")
+}
+
 func TestPackageCommentsHaveTheManualsExamples(t *testing.T) {
 	t.Parallel()
 	endpoint := regexp.MustCompile(`(?s)endpoint := .*`).FindString(printed(t, "docs/getting-started.md", "endpoint := "))

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -107,6 +108,31 @@ func TestPollDoesNotScanOrSortTheBacklog(t *testing.T) {
 		readsAllRows := regexp.MustCompile(`Seq Scan|Bitmap|Sort|filesort|TEMP B-TREE|SCAN idempotency_keys_inbox`)
 		if plan := explain(t, pool, poll); readsAllRows.MatchString(plan) || !strings.Contains(plan, "due") {
 			t.Errorf("the cost of a poll grows with the backlog:\n%s", plan)
+		}
+	})
+}
+
+func TestQueriesOfAnOrderingKeyDoNotReadItsBacklog(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		pool, err := a.db.DB()
+		requireNoError(t, err)
+		worker, recorder := a.recording(inbox.Config{})
+		worker.Handle(jobs, storeMessage)
+		requireNoError(t, worker.Add(worker.db, orderedJob("key", "a")))
+		worker.runOnce()
+
+		a.addLargeBacklog(70)
+		a.exec("UPDATE idempotency_keys_inbox SET ordering_key = 'key', ordering_position = 1")
+		readsAllRows := regexp.MustCompile(`Seq Scan|Sort|filesort|TEMP B-TREE|SCAN idempotency_keys_inbox`)
+		for marker, index := range map[string]string{"ORDER BY ordering_position, event_id": "order", "AND running": "running"} {
+			queries := recorder.queries.all()
+			query := queries[slices.IndexFunc(queries, func(s statement) bool { return strings.Contains(s.query, marker) })]
+			usesIndex := regexp.MustCompile(`inbox_` + index + `|(ref|range) ` + index)
+			if plan := explain(t, pool, query); readsAllRows.MatchString(plan) || !usesIndex.MatchString(plan) {
+				t.Errorf("the cost of this query grows with the backlog:\n%s\n%s", query.query, plan)
+			}
 		}
 	})
 }

@@ -367,12 +367,15 @@ func TestPlansDoNotDependOnStatistics(t *testing.T) {
 			worker.Handle(jobs, storeMessage)
 			worker.runOnce()
 			a.add("a")
+			worker.addOrdered("key", "z", "y")
+			a.setPast("run_at", time.Minute)
+			a.exec("UPDATE idempotency_keys_inbox SET run_at = run_at - interval '1 minute' WHERE event_id = 'y'") // It is held.
 			worker.runOnce()
 			plans := worker.cachedPlans()
 			a.exec("VACUUM ANALYZE idempotency_keys_inbox")
 			plans = append(plans, worker.cachedPlans()...)
 
-			requireEqual(t, "plans", len(plans), 10) // There are two polls, and a message is reserved, read and deleted.
+			requireEqual(t, "plans", len(plans), 20) // There are two polls, three statements for any message, and five for an ordering key.
 			for _, plan := range plans {
 				if regexp.MustCompile(`Seq Scan|Sort`).MatchString(plan) {
 					t.Errorf("with the statistics of the %s table, this plan reads a whole backlog:\n%s", state, plan)

@@ -28,10 +28,20 @@ func mockedInbox(t testing.TB, db *gorm.DB) *inbox.Inbox {
 }
 
 func TestMockAdd(t *testing.T) {
+	testMockAdd(t, "")
+}
+
+func TestMockAddWithOrderingKey(t *testing.T) {
+	testMockAdd(t, "größe 7")
+}
+
+func testMockAdd(t *testing.T, orderingKey string) {
+	message := mockedMessage
+	message.OrderingKey = orderingKey
 	eachMock(t, func(t *testing.T, d mockDialect) {
 		db, mock := gormtest.NewMockWith(t, d.dialector)
 		in := mockedInbox(t, db)
-		add := func(db *gorm.DB) error { return in.Add(db, mockedMessage) }
+		add := func(db *gorm.DB) error { return in.Add(db, message) }
 		check := func(err, want error) {
 			t.Helper()
 			if !errors.Is(err, want) {
@@ -42,40 +52,40 @@ func TestMockAdd(t *testing.T) {
 		expect := gormtest.Expect(mock)
 
 		for _, failure := range []error{errMocked, d.conflict} {
-			expect.Add("mail", mockEvent).Succeeds()
+			expect.Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
 			check(add(db), nil)
-			expect.Add("mail", mockEvent).Fails(failure)
+			expect.Add("mail", mockEvent).WithOrderingKey(orderingKey).Fails(failure)
 			check(add(db), failure)
 
 			mock.ExpectBegin()
-			expect.InTransaction().Add("mail", mockEvent).Succeeds()
-			expect.InTransaction().Add("mail", mockEvent).Fails(failure)
-			expect.InTransaction().Add("mail", mockEvent).Succeeds()
+			expect.InTransaction().Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
+			expect.InTransaction().Add("mail", mockEvent).WithOrderingKey(orderingKey).Fails(failure)
+			expect.InTransaction().Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
 			mock.ExpectRollback()
 			check(db.Transaction(func(tx *gorm.DB) error { return errors.Join(add(tx), add(tx), add(tx)) }), failure)
 		}
 
 		for _, failure := range []error{errMocked, d.violation} {
 			handler := expect.Claim("shop", "e").Won()
-			handler.Add("mail", mockEvent).Succeeds()
+			handler.Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
 			handler.Commits()
 			check(doOnce(db, "e", add), nil)
 
 			handler = expect.Claim("shop", "e").Won()
-			handler.Add("mail", mockEvent).Fails(failure)
+			handler.Add("mail", mockEvent).WithOrderingKey(orderingKey).Fails(failure)
 			handler.RollsBack()
 			check(doOnce(db, "e", add), failure)
 
 			handler = expect.Claim("shop", "e").Won()
-			handler.Add("mail", mockEvent).Fails(failure)
-			handler.Add("mail", mockEvent).Succeeds()
+			handler.Add("mail", mockEvent).WithOrderingKey(orderingKey).Fails(failure)
+			handler.Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
 			handler.RollsBack()
 			check(doOnce(db, "e", func(tx *gorm.DB) error { return errors.Join(add(tx), add(tx), errMocked) }), failure)
 
 			mock.ExpectBegin()
 			handler = expect.InTransaction().Claim("shop", "e").Won()
-			handler.Add("mail", mockEvent).Succeeds()
-			handler.Add("mail", mockEvent).Fails(failure)
+			handler.Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
+			handler.Add("mail", mockEvent).WithOrderingKey(orderingKey).Fails(failure)
 			handler.RollsBack()
 			mock.ExpectRollback()
 			check(db.Transaction(func(tx *gorm.DB) error {
@@ -84,18 +94,18 @@ func TestMockAdd(t *testing.T) {
 
 			handler = expect.Claim("shop", "outer").Won()
 			nested := handler.Claim("shop", "inner").Won()
-			nested.Add("mail", mockEvent).Fails(failure)
+			nested.Add("mail", mockEvent).WithOrderingKey(orderingKey).Fails(failure)
 			nested.RollsBack()
-			handler.Add("mail", mockEvent).Fails(failure)
+			handler.Add("mail", mockEvent).WithOrderingKey(orderingKey).Fails(failure)
 			handler.RollsBack()
 			check(doOnce(db, "outer", func(tx *gorm.DB) error { return errors.Join(doOnce(tx, "inner", add), add(tx)) }), failure)
 		}
 
 		outer := expect.Claim("shop", "outer").Won()
 		inner := outer.Claim("shop", "inner").Won()
-		inner.Add("mail", mockEvent).Succeeds()
+		inner.Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
 		inner.Commits()
-		outer.Add("mail", mockEvent).Succeeds()
+		outer.Add("mail", mockEvent).WithOrderingKey(orderingKey).Succeeds()
 		outer.Commits()
 		check(doOnce(db, "outer", func(tx *gorm.DB) error { return errors.Join(doOnce(tx, "inner", add), add(tx)) }), nil)
 	})
@@ -131,6 +141,22 @@ func TestMockFindsAWrongMessage(t *testing.T) {
 				db, mock := gormtest.NewMockWith(t, d.dialector)
 				expect(gormtest.Expect(mock))
 				_ = mockedInbox(t, db).Add(db, inbox.Message{Source: "mail", ID: "evt_1", Body: mockedMessage.Body})
+			})
+		}
+	})
+}
+
+func TestMockFindsAWrongOrderingKey(t *testing.T) {
+	eachMock(t, func(t *testing.T, d mockDialect) {
+		for _, c := range []struct{ added, expected, failure string }{
+			{added: "a", expected: "b", failure: `got .*WithOrderingKey\("a"\).*want .*WithOrderingKey\("b"\)`},
+			{added: "a", failure: `got the message "1" from "mail" \(WithOrderingKey\("a"\)\).*, want the message "1" from "mail"`},
+			{expected: "b", failure: `want the message "1" from "mail" \(WithOrderingKey\("b"\)\)`},
+		} {
+			assertToolFailure(t, c.failure, func(t testing.TB) {
+				db, mock := gormtest.NewMockWith(t, d.dialector)
+				gormtest.Expect(mock).Add("mail", "1").WithOrderingKey(c.expected).Succeeds()
+				_ = mockedInbox(t, db).Add(db, inbox.Message{Source: "mail", ID: "1", OrderingKey: c.added})
 			})
 		}
 	})

@@ -18,13 +18,14 @@ const withOrderingColumns = ` NATURAL LEFT JOIN (SELECT NULL::text AS ordering_k
 
 const isHeld = "(run_at = held_until) IS TRUE"
 
-// NextPositionQuery returns the query for the position of a new message in a quoted table. It takes no lock.
+// NextPositionQuery returns the query for the position of a new message in a quoted table. It takes no lock. The ORDER BY
+// of its first part selects the primary key, even if no worker has called Preallocate yet.
 func NextPositionQuery(table string, message store.NewMessage) (query string, args []any) {
 	var p params
 	inSequence := p.isInSequence(message.Sequence())
-	// The addition keeps the planner from reading the sequence in order, instead of using the primary key.
 	query = `SELECT coalesce(
-  (SELECT min(ordering_position + 0) FROM ` + table + ` WHERE ` + inSequence + ` AND event_id = ` + p.text(message.EventID) + `),
+  (SELECT min(ordering_position) FROM (SELECT ordering_position FROM ` + table + inIndexOrder + `
+    WHERE ` + inSequence + ` AND event_id = ` + p.text(message.EventID) + ` ORDER BY body_hash LIMIT 100) AS of_event),
   greatest((extract(epoch FROM statement_timestamp()) * 1000000)::bigint, 1 + (SELECT ordering_position FROM ` + table + inIndexOrder + `
     WHERE ` + inSequence + ` AND ordering_position IS NOT NULL ORDER BY ordering_position DESC LIMIT 1)))`
 	return query, p.args

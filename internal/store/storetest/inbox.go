@@ -36,6 +36,8 @@ func inboxTests() []testCase {
 		{name: "Searches", run: withInbox(testInboxSearches)},
 		{name: "RetryAndDiscard", run: withInbox(testInboxRetryAndDiscard)},
 		{name: "Cancel", run: withInbox(testInboxCancel)},
+		{name: "Positions", run: withInbox(testInboxPositions)},
+		{name: "HoldAndResume", run: withInbox(testInboxHoldAndResume)},
 		{name: "MissingTable", run: testInboxMissingTable},
 	}
 }

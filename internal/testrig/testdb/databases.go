@@ -76,6 +76,28 @@ var databases = map[string]Database{
 	},
 }
 
+// FirstInboxDSN is InboxDSN with only the inbox's first migration, so that its table has no ordering keys.
+func (d Database) FirstInboxDSN(t testing.TB) string {
+	t.Helper()
+	driver := d.Name
+	dropIndexes := []string{"DROP INDEX idx_idempotency_keys_inbox_order", "DROP INDEX idx_idempotency_keys_inbox_running"}
+	switch {
+	case d.Has(PostgreSQL):
+		driver = "pgx"
+	case d.Has(MySQL):
+		dropIndexes = []string{"ALTER TABLE idempotency_keys_inbox DROP KEY ordering, DROP KEY running"}
+	}
+	dsn := d.InboxDSN(t)
+	for _, statement := range dropIndexes {
+		execute(t, driver, dsn, statement)
+	}
+	for _, column := range []string{"ordering_key", "ordering_position", "held_until"} {
+		execute(t, driver, dsn, "ALTER TABLE idempotency_keys_inbox DROP COLUMN "+column)
+	}
+	execute(t, driver, dsn, "DELETE FROM idempotency_goose_version_inbox WHERE version_id > 1001")
+	return dsn
+}
+
 // postgresDialector returns pgx. With IDEMPOTENCY_TEST_PIPELINE=on it pipelines, which must not change any result.
 func postgresDialector(dsn string) gorm.Dialector {
 	if os.Getenv("IDEMPOTENCY_TEST_PIPELINE") == "on" {

@@ -24,6 +24,9 @@ type confirmation struct {
 	// Cancelled is the number of cancelled messages that a retry would release.
 	Cancelled int64
 
+	// HasOrderingKeys reports that the action also affects the messages that the selected ones hold back.
+	HasOrderingKeys bool
+
 	Groups groupList
 
 	// Duration is how long the workers need at least for a retry.
@@ -70,7 +73,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 		return err
 	}
 
-	c := &confirmation{Action: requested, Count: summary.Total(), Groups: p.newGroupList(summary)}
+	c := &confirmation{Action: requested, Count: summary.Total(), HasOrderingKeys: summary.Ordered > 0, Groups: p.newGroupList(summary)}
 	if requested == retryAction {
 		c.Expired = summary.Expired
 		c.Cancelled = summary.Cancelled

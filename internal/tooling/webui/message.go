@@ -98,6 +98,9 @@ func (p *page) loadPayload(ctx context.Context, m triage.Event) (*payload, error
 // IsDead reports whether the message is a dead letter.
 func (m message) IsDead() bool { return m.State == triage.Dead }
 
+// WaitsForURL returns the URL of the event that holds the message back.
+func (m message) WaitsForURL() string { return eventURL(m.WaitsForKey()) }
+
 func (m message) view() *view {
 	if m.IsDead() {
 		return deadView

@@ -121,6 +121,10 @@ func (p *page) eventRows(events []triage.Event) []row {
 			r.State = "running"
 			r.Tone = toneInFlight
 			r.At = time.Time{}
+		case e.IsHeld():
+			r.State = "held back"
+			r.Tone = toneInFlight
+			r.At = time.Time{}
 		case e.State == triage.Pending:
 			r.State = "pending"
 			r.Tone = toneInFlight

@@ -1,0 +1,94 @@
+package storetest
+
+import (
+	"database/sql"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+var sequence = store.Sequence{Source: "source", OrderingKey: "é'\\ key"}
+
+func orderedMessage(eventID, body string) store.NewMessage {
+	message := newMessage(sequence.Source, eventID, body)
+	message.OrderingKey = sequence.OrderingKey
+	return message
+}
+
+func (f inboxFixture) wantFirst(want store.FirstMessage) {
+	f.Helper()
+	first, err := f.inbox.First(f.ctx, f.e, sequence)
+	f.noError("First", err)
+	wantEqual(f.fixture, "the first message", first, want)
+}
+
+func (f inboxFixture) summaryOf(eventID string) store.MessageSummary {
+	f.Helper()
+	found, err := f.inbox.Find(f.ctx, f.e, store.Key{Source: sequence.Source, EventID: eventID}, 1)
+	f.noError("Find", err)
+	return found[0]
+}
+
+func testInboxPositions(f inboxFixture) {
+	f.add(newMessage(sequence.Source, "no key", ""))
+	f.wantFirst(store.FirstMessage{})
+
+	dead := f.addDeadLetter(orderedMessage("z", "body"), day)
+	wantEqual(f.fixture, "OrderingKey", dead.OrderingKey, sequence.OrderingKey)
+	tx := f.beginTx(f.pool, sql.LevelDefault)
+	for _, eventID := range []string{"y", "x"} {
+		f.noError("AddJoined", f.inbox.AddJoined(f.ctx, executor(tx), orderedMessage(eventID, "")))
+	}
+	f.noError("commit", tx.Commit())
+	f.wantFirst(store.FirstMessage{EventID: "z", IsDead: true})
+
+	redelivery := f.add(orderedMessage("z", "another body"))
+	for eventID, want := range map[string]int64{"z": 2, "y": 1, "x": 0} {
+		count, err := f.inbox.CountHeldBack(f.ctx, f.e, f.summaryOf(eventID), 10)
+		f.noError("CountHeldBack", err)
+		wantEqual(f.fixture, "the number of messages after "+eventID, count, want)
+	}
+	f.noError("ClearPosition", f.inbox.ClearPosition(f.ctx, f.e, dead.MessageID))
+	f.wantFirst(store.FirstMessage{EventID: "z"})
+	f.noError("Delete", f.inbox.Delete(f.ctx, f.e, redelivery.MessageID))
+	f.wantFirst(store.FirstMessage{EventID: "y"})
+}
+
+func testInboxHoldAndResume(f inboxFixture) {
+	due := f.add(orderedMessage("event", ""))
+	wantRunning := func(eventID string, want bool) {
+		f.Helper()
+		found, err := f.inbox.IsOtherRunning(f.ctx, f.e, sequence, eventID)
+		f.noError("IsOtherRunning", err)
+		wantEqual(f.fixture, "whether another event than "+eventID+" is running", found, want)
+	}
+	expired := due.ReadAt.Add(-time.Hour)
+	until := due.ReadAt.Add(time.Hour)
+	_, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, expired)
+	f.noError("Reserve", err)
+	wantRunning("other", false)
+	_, err = f.inbox.Reserve(f.ctx, f.e, due.MessageID, expired, until)
+	f.noError("Reserve", err)
+	wantRunning("other", true)
+	wantRunning("event", false)
+	f.noError("Resume", f.inbox.Resume(f.ctx, f.e, due.Key))
+	f.wantDue(f.due(10, sequence.Source))
+
+	next := store.Schedule{RunAt: until.Add(time.Hour), Attempts: 1, SafeUntil: expired}
+	for _, want := range []bool{true, false} {
+		held, err := f.inbox.Hold(f.ctx, f.e, due.MessageID, until, next)
+		f.noError("Hold", err)
+		wantEqual(f.fixture, "whether Hold changed the row", held, want)
+	}
+	wantRunning("other", false)
+	f.wantFirst(store.FirstMessage{EventID: "event", IsHeld: true})
+	wantEqual(f.fixture, "Held", f.summaryOf("event").Held, true)
+
+	f.noError("ForceSequence", f.inbox.ForceSequence(f.ctx, f.e, sequence))
+	f.noError("Resume", f.inbox.Resume(f.ctx, f.e, due.Key))
+	f.wantFirst(store.FirstMessage{EventID: "event"})
+	resumed := f.mustBeDue(due.MessageID)
+	wantEqual(f.fixture, "Attempts", resumed.Attempts, 1)
+	f.wantTime("FailedAt", resumed.FailedAt, time.Time{})
+	f.wantTime("SafeUntil", resumed.SafeUntil, time.Time{})
+}

@@ -1,0 +1,122 @@
+package tests
+
+import (
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+func installationBeforeOrdering(t *testing.T) installation {
+	t.Helper()
+	return openInstallation(t, testdb.Of(t).FirstInboxDSN(t))
+}
+
+// assertOrdering checks the columns, the indexes, and that the table has kept its rows.
+func (i installation) assertOrdering(rows int) {
+	i.t.Helper()
+	i.assertCount("idempotency_keys_inbox WHERE ordering_key IS NULL AND ordering_position IS NULL AND held_until IS NULL", rows)
+	i.assertComplete()
+}
+
+func TestEachToolAddsOrderingKeys(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, newTool := range migrationTools {
+			i := installationBeforeOrdering(t)
+			i.exec(insertInboxRow)
+			requireNoError(t, newTool(i).up())
+			if name == "SQL" && testdb.Of(t).Has(testdb.SQLite) {
+				script, err := migrations.SQL(migrations.WithInbox(), migrations.WithDialect("sqlite"))
+				requireNoError(t, err)
+				_, commented, _ := strings.Cut(script, "\n--\n")
+				i.exec(strings.ReplaceAll(commented, "-- ", ""))
+			}
+			i.assertOrdering(1)
+			requireNoError(t, i.library().up())
+			i.assertOrdering(1)
+		}
+	})
+}
+
+func TestOrderingMigrationLetsDeliveriesPass(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		i.pool.SetMaxOpenConns(1)
+		lockTimeout := perDatabase[string]{postgres: "SHOW lock_timeout", mysql: "SELECT @@lock_wait_timeout"}.of(t)
+		before := queryValue[string](t, i.db, lockTimeout)
+		other := openInstallation(t, i.dsn)
+		open := other.db.Begin()
+		defer open.Rollback()
+		mustExec(t, open, "DELETE FROM idempotency_keys_inbox WHERE false") // This locks the table, but no row.
+
+		done := make(chan error, 1)
+		go func() { done <- i.library().up() }()
+		waiters := perDatabase[string]{
+			postgres: "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event IN ('relation', 'PgSleep')",
+			mysql:    "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'",
+		}
+		eventually(t, "the migration waits", func() bool { return queryValue[int](t, other.db, waiters.of(t)) > 0 })
+		mustExec(t, other.db, insertInboxRow)
+		requireNoError(t, open.Commit().Error)
+		requireNoError(t, <-done)
+		i.assertOrdering(1)
+		if after := queryValue[string](t, i.db, lockTimeout); after != before {
+			t.Errorf("the connection's lock timeout is %s, want %s", after, before)
+		}
+	}, testdb.RowLocks)
+}
+
+// The invalid index stands for an interrupted build.
+func TestOrderingIndexesOfALargeInboxAreBuiltConcurrently(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"Up", "Export"} {
+		i := installationBeforeOrdering(t)
+		i.exec(`ALTER TABLE idempotency_keys_inbox SET (fillfactor = 10);
+			INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, last_error, header, body)
+			SELECT n, 's', 'h', now(), false, 0, 0, now(), repeat('-', 1000), '', '' FROM generate_series(1, 1100) AS n`)
+		requireNoError(t, i.script().up())
+		warnings, err := migrations.Warnings(t.Context(), i.pool, migrations.WithInbox())
+		if err != nil || len(warnings) != 2 {
+			t.Fatalf("got %q, %v; want a warning for each index", warnings, err)
+		}
+		_, err = i.pool.Exec("CREATE UNIQUE INDEX CONCURRENTLY idx_idempotency_keys_inbox_order ON idempotency_keys_inbox (ordering_key, (1 / pauses))")
+		assertMentions(t, err, "division by zero")
+
+		requireNoError(t, migrationTools[name](i).up())
+		i.assertOrdering(1100)
+	}
+}
+
+func TestUpSucceedsForARoleThatMayNotAddOrderingKeys(t *testing.T) {
+	t.Parallel()
+	owner := installationBeforeOrdering(t)
+	role := newRole(t, owner.db)
+	owner.exec("GRANT SELECT ON idempotency_goose_version, idempotency_goose_version_inbox TO " + role)
+	pool, err := openAsRole(t, role, dbOptions{dsn: owner.dsn}).DB()
+	requireNoError(t, err)
+	var log strings.Builder
+	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox(), migrations.WithLogger(slog.New(slog.NewTextHandler(&log, nil)))))
+	if !strings.Contains(log.String(), "may reject messages with ordering keys") {
+		t.Errorf("got the log %q, want a warning", &log)
+	}
+}
+
+func TestConcurrentRunsAddOrderingKeys(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		const runs = 4
+		done := make(chan error, runs)
+		for range runs {
+			go func() { done <- i.library().up() }()
+		}
+		for range runs {
+			requireNoError(t, <-done)
+		}
+		i.assertOrdering(0)
+	})
+}
