@@ -53,7 +53,10 @@ func isMySQLConflict(err error) bool { return mysql.Dialect{}.IsConflict(err) }
 
 // isMySQLAlterConflict reports whether an ALTER TABLE gave up on a lock, or another session made the same change first.
 func isMySQLAlterConflict(err error) bool {
-	const erDuplicateColumn, erDuplicateIndex = "Error 1060", "Error 1061"
+	const (
+		erDuplicateColumn = "Error 1060"
+		erDuplicateIndex  = "Error 1061"
+	)
 	text := err.Error()
 	return mysql.Dialect{}.IsLockTimeout(err) || strings.Contains(text, erDuplicateColumn) || strings.Contains(text, erDuplicateIndex)
 }
