@@ -51,6 +51,10 @@ type size struct {
 	burstMessages int
 	// longDelay is a round-trip time at which latency limits throughput before the CPU does.
 	longDelay time.Duration
+	// orderingKeys is the number of ordering keys that share a backlog.
+	orderingKeys int
+	// shortSequence and longSequence are the numbers of messages in the backlogs of one ordering key that are compared.
+	shortSequence, longSequence int
 }
 
 var full = size{
@@ -72,6 +76,10 @@ var full = size{
 	reservationWait:  90 * time.Second,
 	burstMessages:    50_000,
 	longDelay:        25 * time.Millisecond,
+
+	orderingKeys:  1000,
+	shortSequence: 1000,
+	longSequence:  10_000,
 }
 
 // perRound returns the number of deliveries per variant and round. With a delay, each takes longer and varies less.

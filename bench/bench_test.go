@@ -14,6 +14,8 @@ import (
 
 	"github.com/jackc/pgx/v5/pgxpool"
 	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/inbox"
 )
 
 // TestMain lets the test binary act as a queue consumer.
@@ -42,6 +44,10 @@ var short = size{
 	snapshotMessages: 10,
 	burstMessages:    20,
 	longDelay:        time.Millisecond,
+
+	orderingKeys:  3,
+	shortSequence: 3,
+	longSequence:  6,
 }
 
 // shortBench returns a bench that measures as little as possible, on the given products.
@@ -86,6 +92,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
 		"inbox": 4, "inbox-cpu": 4, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-poll": 16, "inbox-memory": 3, "river-settings": 7,
 		"inbox-hanging": 4, "inbox-sources": 3, "inbox-snapshot": 2, "inbox-statistics": 3, "inbox-processes": 1, "inbox-drain-round-trips": 3,
+		"inbox-ordering": 4, "inbox-sequence": 4,
 		"concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
 	}
 	if err != nil || !maps.Equal(rows, want) {
@@ -144,6 +151,17 @@ func TestWrongRowCountFailsTheRun(t *testing.T) {
 			if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
 				t.Errorf("each event processed %d times: got error %v, want one with %q", times, err, want)
 			}
+		}
+	}
+}
+
+func TestLostOrReorderedMessageIsDetected(t *testing.T) {
+	added := []inbox.Message{{ID: "a1", OrderingKey: "a"}, {ID: "b1", OrderingKey: "b"}, {ID: "a2", OrderingKey: "a"}, {ID: "x"}, {ID: "y"}}
+	for committed, want := range map[string]string{"y x a1 a2 b1": "", "a2 b1 a1 x y": "out of order", "a1 b1 a2 x": "lost"} {
+		err := checkOrder(added, strings.Fields(committed))
+		wantErr := want != ""
+		if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got error %v, want one with %q", committed, err, want)
 		}
 	}
 }

@@ -45,6 +45,8 @@ var benchmarks = []benchmark{
 	{name: "inbox-statistics", run: oneTable((*bench).inboxStatistics)},
 	{name: "inbox-processes", run: oneTable((*bench).inboxProcesses), documented: true},
 	{name: "inbox-drain-round-trips", run: oneTable((*bench).inboxDrainRoundTrips), documented: true},
+	{name: "inbox-ordering", run: oneTable((*bench).inboxOrdering), documented: true},
+	{name: "inbox-sequence", run: oneTable((*bench).inboxSequence), documented: true},
 	{name: "river-settings", run: oneTable((*bench).compareRiverSettings)},
 	{name: "concurrent-duplicates", run: oneTable((*bench).concurrent)},
 	{name: "queue", run: oneTable((*bench).queue)},
