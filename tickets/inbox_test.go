@@ -236,7 +236,7 @@ func TestEventPageShowsWhatHoldsAKey(t *testing.T) {
 		checkPages(t, h, []pageCheck{
 			{
 				target:  "/?event=paid&source=shopify",
-				want:    []string{"&lt;b&gt;order", `the dead letter <a href="?event=%3Cplaced%3E&amp;source=shopify"><bdi>&lt;placed&gt;<`, "confirm=cancel"},
+				want:    []string{"Held back.", "&lt;b&gt;order", `the dead letter <a href="?event=%3Cplaced%3E&amp;source=shopify"><bdi>&lt;placed&gt;<`, "confirm=cancel"},
 				notWant: []string{key, "confirm=retry", "Holds back"},
 			},
 			{target: "/?event=%3Cplaced%3E&source=shopify", want: []string{"Holds back", ">1 later message<"}, notWant: []string{"Waits for"}},

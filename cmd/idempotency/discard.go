@@ -75,6 +75,9 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 		return triage.Counts{}, d.nothingToDiscard(command.Context(), t)
 	}
 	d.printMatches(command, matches, describeCounts(matches.Counts))
+	if matches.Ordered > 0 {
+		printNotes(command, "Discarding a dead letter lets the later messages with its ordering key run. To prevent that, cancel them first.")
+	}
 	if d.dryRun {
 		d.printResultf(command, "This would discard %s. Nothing was changed.", describeCounts(matches.Counts))
 		return triage.Counts{}, nil
@@ -127,6 +130,12 @@ func (d *discardCommand) unreadableTableNotes(ctx context.Context) []string {
 
 // nothingToDiscard returns the reason why a target has no matches.
 func (d *discardCommand) nothingToDiscard(ctx context.Context, t target) error {
+	if t.event != nil {
+		if held, isHeld := heldMessage(*t.event); isHeld {
+			return fmt.Errorf("nothing was changed, because %v is pending: it waits for %s, which has the same ordering key. "+
+				`To discard it, first run "idempotency cancel"`, t.event.Key, describePredecessor(held))
+		}
+	}
 	switch {
 	case t.event != nil && len(t.event.Messages) > 0:
 		return fmt.Errorf("nothing was changed, because %v is pending: the application's workers will process it. "+

@@ -127,7 +127,8 @@ show and forget print an object for each event:
   failure          times, first_at, last_at and the latest reason; for an inbox
                    message, first_at is when it was received
   messages         each with state, received_at, attempts, running, failed_at,
-                   last_error, next_attempt_at, needs_force and payload
+                   last_error, next_attempt_at, needs_force, ordering_key, held
+                   and payload; in show, also any waits_for and holds_back
 
   With --payload, a payload has url, provider_id, header, bytes, json and raw.
   raw is the body in base64.

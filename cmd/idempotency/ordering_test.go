@@ -51,7 +51,8 @@ func TestOperatorsSeeWhatHoldsAKey(t *testing.T) {
 			{"", "list --dead", 0, "holds back the later messages"},
 			{"", "retry shop paid --yes", 1, `waits for the dead letter "placed"`},
 			{"", "retry --all --force --dry-run", 0, "would retry 1 message.|same ordering keys"},
-			{"", "discard shop placed --yes", 0, "Discarded 1 dead letter"},
+			{"", "discard shop paid --yes", 1, `waits for the dead letter "placed"`},
+			{"", "discard shop placed --yes", 0, "lets the later messages with its ordering key run|Discarded 1 dead letter"},
 		})
 		work("paid")
 
