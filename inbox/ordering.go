@@ -40,7 +40,7 @@ func (a *attempt) runInOrder(ctx context.Context, record recorder) (ending, erro
 	if err != nil || how == taken || how == excluded {
 		return how, err
 	}
-	return how, record(a.resumeSequence)
+	return how, record(func() error { return a.resumeSequence(how) })
 }
 
 func (a *attempt) isBehindAnother() (bool, error) {
@@ -62,7 +62,9 @@ func (a *attempt) hold(ctx context.Context, record recorder) (ending, error) {
 	next.RunAt = now.Add(limit - upTo(limit/2)) // A sequence's messages return one by one, and each repeats step 4 for all.
 	next.SafeUntil = a.safeUntil()
 
-	if hasWaited := age > a.holdLimit(0); hasWaited {
+	hasWaited := age > a.holdLimit(0)
+	mayBeMismatch := !a.due.FailedAt.IsZero() // It would have no position, so step 4 would never find it.
+	if hasWaited || mayBeMismatch {
 		key, err := a.lookUpKey()
 		switch {
 		case err == nil:
@@ -130,13 +132,27 @@ func (a *attempt) leaveSequence() error {
 	return a.in.messages.ClearPosition(ctx, a.in.executor(), a.due.MessageID)
 }
 
-// resumeSequence makes the first message of the sequence due if it is held, and has this process poll for it.
-func (a *attempt) resumeSequence() error {
+// resumeSequence makes the first message of the sequence due if nothing needs to delay it, and has this process poll for it.
+//
+// A held message has already waited for a worker once, so it takes the place of this one in the queue. Otherwise a sequence
+// would advance by one message for each pass through a backlog.
+func (a *attempt) resumeSequence(how ending) error {
 	ctx, cancel := context.WithTimeout(a.ctx, statementTimeout)
 	defer cancel()
-	resumed, err := store.ResumeSequence(ctx, a.in.messages, a.in.executor(), a.due.Sequence())
-	if resumed {
-		a.in.wakeups.wake(a.due.Source)
+	first, err := a.in.messages.First(ctx, a.in.executor(), a.due.Sequence())
+	if err != nil {
+		return err
 	}
+	key := store.Key{Source: a.due.Source, EventID: first.EventID}
+	isLeftover := how == deleted && key == a.due.Key // It is another delivery of the event that is now finished.
+	switch {
+	case isLeftover:
+		err = a.in.messages.EndBackoff(ctx, a.in.executor(), key)
+	case first.IsHeld:
+		err = a.in.messages.Resume(ctx, a.in.executor(), key, a.due.RunAt)
+	default:
+		return nil
+	}
+	a.in.wakeups.wake(a.due.Source)
 	return err
 }

@@ -87,6 +87,9 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 
 	// isPermissionDenied reports whether a statement failed because the role lacks a privilege.
 	isPermissionDenied(err error) bool
+
+	// isLockTimeout reports whether a statement gave up waiting for a table.
+	isLockTimeout(err error) bool
 }
 
 // guardWriter writes the SQL that checks a schema before a migration. Names are literals and not parameters, because

@@ -80,10 +80,10 @@ func upInbox(ctx context.Context, db *sql.DB, o options) error {
 			"inaccessible; if it was dropped, drop %[1]s too and rerun the migrations", inbox.versionTable, inbox.name()))
 	}
 	if applyErr != nil {
-		if !keys.backend.isPermissionDenied(applyErr) {
+		if canWait := keys.backend.isPermissionDenied(applyErr) || keys.backend.isLockTimeout(applyErr); !canWait {
 			return applyErr
 		}
-		o.warn(ctx, "the inbox works, but may reject messages with ordering keys: "+applyErr.Error())
+		o.warn(ctx, "the inbox works, but may reject messages with ordering keys until you migrate again: "+applyErr.Error())
 	}
 	problems = slices.DeleteFunc(problems, isTriggerProblem)
 	return inbox.problemsError(problems)

@@ -57,19 +57,20 @@ func (b *postgresBackend) orderingSQL(m migration) string {
 
 // ---- MySQL and MariaDB
 
-// addOrderingColumns repeats the migration while it gives up on an open transaction, or a concurrent run is first.
+// addOrderingColumns repeats the migration for about 15 seconds if it gives up on an open transaction, or a concurrent run is first.
 func (b mysqlBackend) addOrderingColumns(ctx context.Context, tx *sql.Tx, m migration) error {
 	const (
+		attempts        = 6
 		pause           = 2 * time.Second // Deliveries catch up meanwhile.
 		restoreLockWait = "SET SESSION lock_wait_timeout = @idempotency_lock_wait, @idempotency_lock_wait = NULL"
 	)
-	for {
+	for attempt := 1; ; attempt++ {
 		err := b.execScript(ctx, tx, m.up)
 		if err == nil {
 			return nil
 		}
 		_, _ = tx.ExecContext(ctx, restoreLockWait) // The connection belongs to the application.
-		if !isMySQLAlterConflict(err) {
+		if !isMySQLAlterConflict(err) || attempt == attempts {
 			return err
 		}
 		select {

@@ -24,7 +24,8 @@ import (
 //
 // Up logs a warning (see [WithLogger]) and succeeds in three cases. On PostgreSQL, the search path may select a table that
 // other tenants share: see [WithSchemaPerTenant]. On MySQL, the role may lack the privilege to create the failures table,
-// which is optional. With [WithInbox], it may lack the privilege to add the columns that only ordering keys need.
+// which is optional. With [WithInbox], the columns that only ordering keys need are left to a later Up if the role may not
+// add them, or another transaction keeps the inbox table for 15 seconds.
 //
 // Several processes may call Up concurrently. It waits for the others for as long as ctx and the role's lock_timeout
 // and statement_timeout allow.

@@ -36,6 +36,8 @@ func (mysqlBackend) isPermissionDenied(err error) bool {
 	return strings.Contains(fmt.Sprint(err), "Error 1142") // ER_TABLEACCESS_DENIED_ERROR
 }
 
+func (mysqlBackend) isLockTimeout(err error) bool { return mysql.Dialect{}.IsLockTimeout(err) }
+
 func (mysqlBackend) dialectGuard() string {
 	return "DO " + wrongDialectLiteral("MySQL") + ";\n"
 }

@@ -103,6 +103,10 @@ func (*postgresBackend) isPermissionDenied(err error) bool {
 	return postgres.SQLState(err) == "42501" // insufficient_privilege
 }
 
+func (*postgresBackend) isLockTimeout(err error) bool {
+	return postgres.SQLState(err) == "55P03" // lock_not_available
+}
+
 func (*postgresBackend) dialectGuard() string {
 	return "SELECT " + wrongDialectLiteral("PostgreSQL") + "::text;\n"
 }

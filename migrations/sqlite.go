@@ -37,6 +37,9 @@ func (b sqliteBackend) lockSQL() string {
 // isPermissionDenied is always false, because SQLite has no roles.
 func (sqliteBackend) isPermissionDenied(error) bool { return false }
 
+// isLockTimeout is always false, because no lock is limited to one table.
+func (sqliteBackend) isLockTimeout(error) bool { return false }
+
 func (sqliteBackend) dialectGuard() string {
 	return "SELECT " + wrongDialectLiteral("SQLite") + ", sqlite_version();\n"
 }

@@ -138,7 +138,7 @@ func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
 	case !m.inbox:
 	case err == nil && !statuses[len(statuses)-1].Applied():
 		fmt.Fprintf(command.OutOrStdout(), "%s is usable, but a migration for ordering keys is still pending.\n", m.table.Inbox())
-		printNotes(command, "Run this command again, as a role that owns the table.")
+		printNotes(command, "Run this command again, as a role that owns the table, while no backup or long transaction is using it.")
 	default:
 		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table.Inbox())
 	}

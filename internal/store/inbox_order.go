@@ -18,12 +18,15 @@ type InboxOrder interface {
 	// IsOtherRunning reports whether a message of another event of the sequence has a reservation that has not ended.
 	IsOtherRunning(ctx context.Context, e Executor, sequence Sequence, eventID string) (bool, error)
 
-	// Hold gives a message the schedule next and clears Running, if its RunAt is still from. It records no failure. The
-	// message counts as held until any statement changes its RunAt. Hold reports false if the row has changed or is gone.
+	// Hold gives a message the schedule next, and clears Running and FailedAt, if its RunAt is still from. The message counts
+	// as held until any statement changes its RunAt. Hold reports false if the row has changed or is gone.
 	Hold(ctx context.Context, e Executor, id MessageID, from time.Time, next Schedule) (bool, error)
 
-	// Resume makes the held messages of an event due.
-	Resume(ctx context.Context, e Executor, key Key) error
+	// Resume makes the held messages of an event due since a time, but not before their receipt. The zero time means now.
+	Resume(ctx context.Context, e Executor, key Key, since time.Time) error
+
+	// EndBackoff makes the pending messages of an event due, unless they are running.
+	EndBackoff(ctx context.Context, e Executor, key Key) error
 
 	// ClearPosition keeps a message from holding others back.
 	ClearPosition(ctx context.Context, e Executor, id MessageID) error
@@ -52,15 +55,6 @@ type FirstMessage struct {
 // redelivery with a different payload must be able to recover a dead letter.
 func (first FirstMessage) HoldsBack(eventID string) bool {
 	return first.EventID != "" && first.EventID != eventID
-}
-
-// ResumeSequence makes the first message of a sequence due if it is held, and reports whether it was.
-func ResumeSequence(ctx context.Context, inbox InboxOrder, e Executor, sequence Sequence) (bool, error) {
-	first, err := inbox.First(ctx, e, sequence)
-	if err != nil || !first.IsHeld {
-		return false, err
-	}
-	return true, inbox.Resume(ctx, e, Key{Source: sequence.Source, EventID: first.EventID})
 }
 
 // OrderingColumns are the columns that the migration for ordering keys adds.

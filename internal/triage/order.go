@@ -3,6 +3,7 @@ package triage
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -74,7 +75,11 @@ func (e Event) WaitsForKey() store.Key { return store.Key{Source: e.Key.Source, 
 // resumeSequences lets the messages continue that some deleted dead letters have held back.
 func (t Triage) resumeSequences(ctx context.Context, letters []Event) error {
 	for _, sequence := range sequencesOf(letters) {
-		if _, err := store.ResumeSequence(ctx, t.inbox, t.pool, sequence); err != nil {
+		first, err := t.inbox.First(ctx, t.pool, sequence)
+		if first.IsHeld {
+			err = t.inbox.Resume(ctx, t.pool, store.Key{Source: sequence.Source, EventID: first.EventID}, time.Time{})
+		}
+		if err != nil {
 			return err
 		}
 	}

@@ -261,20 +261,61 @@ func TestKeyContinuesWithoutAResume(t *testing.T) {
 	})
 }
 
-func TestDifferentPayloadRecoversTheDeadLetterThatHoldsAKey(t *testing.T) {
+// The first delivery is a dead letter, or is waiting for its retry.
+func TestDifferentPayloadRecoversTheMessageThatHoldsAKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, failure := range []error{errRejected, errHandler} {
+			a := newApp(t, setup{})
+			s := a.handleWithScript(map[string]error{"z": failure})
+			a.addOrdered("key", "z", "y")
+			a.runOnce()
+			s.failing.Clear()
+			redelivery := orderedJob("key", "z")
+			redelivery.Body = []byte("corrected")
+			requireNoError(t, a.Add(a.db, redelivery))
+			a.runOnce()
+			requireList(t, "the messages", &s.done, "z", "y")
+			requireEqual(t, "pending messages", a.stats().Pending, 0)
+		}
+	})
+}
+
+func TestResumedMessageKeepsItsPlaceInABacklog(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		s := a.handleWithScript(map[string]error{"z": errHandler})
+		a.addOrdered("key", "z", "y")
+		a.runOnce()
+		s.failing.Clear()
+		a.addBacklog(150) // It takes three polls.
+		a.exec("UPDATE idempotency_keys_inbox SET run_at = received_at WHERE event_id = 'z'")
+		a.runOnce()
+		if done := s.done.all(); done[len(done)-1] == "y" {
+			t.Errorf("the held message ran after the whole backlog: %q", done)
+		}
+	})
+}
+
+func TestForcedRetrySurvivesAHold(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{})
 		s := a.handleWithScript(map[string]error{"z": errRejected})
 		a.addOrdered("key", "z", "y")
 		a.runOnce()
+		_, err := a.Cancel(t.Context(), inbox.Filter{ID: "y"})
+		requireNoError(t, err)
+		a.exec("UPDATE idempotency_keys_inbox SET last_error = 'it has failed'")
+		a.setPast("failed_at", 100*day)
+		a.expireKeys()
 		s.failing.Clear()
-		redelivery := orderedJob("key", "z")
-		redelivery.Body = []byte("corrected")
-		requireNoError(t, a.Add(a.db, redelivery))
-		a.runOnce()
+		for _, id := range []string{"y", "z"} {
+			a.retry(inbox.Filter{ID: id, Force: true}, 1)
+			a.runOnce()
+		}
 		requireList(t, "the messages", &s.done, "z", "y")
-		a.requireEmpty()
 	})
 }
 
@@ -293,6 +334,12 @@ func TestDigestMismatchHoldsNothingBack(t *testing.T) {
 		requireList(t, "the messages", &s.done, "z", "y", "x")
 		requireEqual(t, "held messages", a.onlyDeadLetter().HoldsBack, 0)
 		a.requireLogged("holds back", 0)
+
+		s.failing.Store("w", errHandler)
+		a.addOrdered("key", "w")
+		a.retry(inbox.Filter{}, 1)
+		a.runOnce()
+		a.requireCounts(1, 1) // The mismatch does not wait for later messages either.
 	})
 }
 

@@ -62,14 +62,15 @@ func AutocommitAddMessageStatement(table string, message store.NewMessage) strin
 
 const erNullValue errorNumber = 1048
 
-// upsertMessage assigns run_at last, because each assignment sees the results of those before it.
+// upsertMessage assigns run_at last, because each assignment sees the results of those before it. It keeps the position of
+// a dead letter, which a snapshot may have hidden from NextPositionQuery.
 func upsertMessage(table string, message store.NewMessage, attempts string) string {
 	var orderValues, setOrder string
 	if message.OrderingKey != "" {
 		orderValues = ", ?, ?"
 		setOrder = `
-  ordering_key = IF(run_at IS NULL, VALUES(ordering_key), ordering_key),
-  ordering_position = IF(run_at IS NULL, VALUES(ordering_position), ordering_position),`
+  ordering_position = IF(run_at IS NULL AND (ordering_position IS NULL OR ordering_key <> VALUES(ordering_key)), VALUES(ordering_position), ordering_position),
+  ordering_key = IF(run_at IS NULL, VALUES(ordering_key), ordering_key),`
 	}
 	return "INSERT INTO " + table + sqlbase.MessageColumns(message) + `
 VALUES (?, ?, ?, ` + now + `, FALSE, ` + attempts + `, 0, ` + now + `, ` + expiry + `, '', ?, ?` + orderValues + `)

@@ -71,7 +71,7 @@ WHERE ` + p.isInSequence(sequence) + ` AND running AND (` + isNotDue + `) IS TRU
 func (i inbox) Hold(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule) (bool, error) {
 	var p params
 	until := p.time(next.RunAt)
-	query := `UPDATE ` + i.name + ` SET run_at = ` + until + `, held_until = ` + until + `, running = false,
+	query := `UPDATE ` + i.name + ` SET run_at = ` + until + `, held_until = ` + until + `, running = false, failed_at = NULL,
   attempts = ` + p.add(next.Attempts, "int") + `, pauses = ` + p.add(next.Pauses, "int") + `, safe_until = ` + p.time(next.SafeUntil) + `
 WHERE ` + p.isUnchangedMessage(id, from)
 	changed, err := e.Exec(ctx, query, p.args...)
@@ -82,14 +82,30 @@ WHERE ` + p.isUnchangedMessage(id, from)
 }
 
 // Resume implements store.Inbox.
-func (i inbox) Resume(ctx context.Context, e store.Executor, key store.Key) error {
+func (i inbox) Resume(ctx context.Context, e store.Executor, key store.Key, since time.Time) error {
 	var p params
-	query := `UPDATE ` + i.name + ` SET run_at = statement_timestamp(), held_until = NULL WHERE ` + p.isEvent(key) + ` AND ` + isHeld
-	_, err := e.Exec(ctx, query, p.args...)
-	if isConflict(err) { // Normally another worker was first, but the error does not prove that.
-		_, err = i.keys.writeBatch(ctx, e.Conn, query, p.args...)
+	runAt := "statement_timestamp()"
+	if !since.IsZero() {
+		runAt = "greatest(received_at, " + p.time(since) + ")"
 	}
-	return i.wrapError("resume a held message", err)
+	query := `UPDATE ` + i.name + ` SET run_at = ` + runAt + `, held_until = NULL WHERE ` + p.isEvent(key) + ` AND ` + isHeld
+	return i.wrapError("resume a held message", i.updateDespiteConflict(ctx, e, query, p.args))
+}
+
+// EndBackoff implements store.Inbox.
+func (i inbox) EndBackoff(ctx context.Context, e store.Executor, key store.Key) error {
+	var p params
+	query := `UPDATE ` + i.name + ` SET run_at = statement_timestamp() WHERE ` + p.isEvent(key) + ` AND NOT running AND (` + isNotDue + `) IS TRUE`
+	return i.wrapError("end the backoff of a duplicate", i.updateDespiteConflict(ctx, e, query, p.args))
+}
+
+// updateDespiteConflict repeats a statement at READ COMMITTED. A conflict does not prove that another worker has done the same.
+func (i inbox) updateDespiteConflict(ctx context.Context, e store.Executor, query string, args []any) error {
+	_, err := e.Exec(ctx, query, args...)
+	if isConflict(err) {
+		_, err = i.keys.writeBatch(ctx, e.Conn, query, args...)
+	}
+	return err
 }
 
 // ClearPosition implements store.Inbox.

@@ -39,7 +39,7 @@ func (i Inbox) IsOtherRunning(ctx context.Context, e store.Executor, sequence st
 // Hold implements store.Inbox.
 func (i Inbox) Hold(ctx context.Context, e store.Executor, id store.MessageID, from time.Time, next store.Schedule) (bool, error) {
 	update := "UPDATE " + i.Name + ForcePrimaryKey +
-		" SET run_at = ?, held_until = ?, running = FALSE, attempts = ?, pauses = ?, safe_until = ?" + i.whereUnchanged()
+		" SET run_at = ?, held_until = ?, running = FALSE, failed_at = NULL, attempts = ?, pauses = ?, safe_until = ?" + i.whereUnchanged()
 	until := timeOrNull(next.RunAt)
 	values := []any{until, until, int64(next.Attempts), int64(next.Pauses), timeOrNull(next.SafeUntil)}
 	changed, err := i.writeInline(ctx, e, update, append(values, messageArgs(id, timeOrNull(from))...)...)
@@ -50,15 +50,18 @@ func (i Inbox) Hold(ctx context.Context, e store.Executor, id store.MessageID, f
 }
 
 // Resume implements store.Inbox.
-func (i Inbox) Resume(ctx context.Context, e store.Executor, key store.Key) (err error) {
-	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.Now + ", held_until = NULL WHERE event_id = ? AND source = ? AND " + isHeld
-	for range store.BatchAttempts {
-		_, err = i.writeInline(ctx, e, update, key.EventID, key.Source)
-		if !i.IsConflict(err) {
-			break
-		}
-	}
+func (i Inbox) Resume(ctx context.Context, e store.Executor, key store.Key, since time.Time) error {
+	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = CASE WHEN received_at > ? THEN received_at ELSE COALESCE(?, " + i.Now + ") END," +
+		" held_until = NULL WHERE event_id = ? AND source = ? AND " + isHeld
+	_, err := i.writeBatch(ctx, e, update, []any{timeOrNull(since), timeOrNull(since), key.EventID, key.Source})
 	return i.WrapError("resume a held message", err)
+}
+
+// EndBackoff implements store.Inbox.
+func (i Inbox) EndBackoff(ctx context.Context, e store.Executor, key store.Key) error {
+	update := "UPDATE " + i.Name + ForcePrimaryKey + " SET run_at = " + i.Now + " WHERE event_id = ? AND source = ? AND NOT running AND +" + i.isNotDue().SQL
+	_, err := i.writeBatch(ctx, e, update, []any{key.EventID, key.Source})
+	return i.WrapError("end the backoff of a duplicate", err)
 }
 
 // ClearPosition implements store.Inbox.

@@ -71,7 +71,8 @@ func testInboxHoldAndResume(f inboxFixture) {
 	f.noError("Reserve", err)
 	wantRunning("other", true)
 	wantRunning("event", false)
-	f.noError("Resume", f.inbox.Resume(f.ctx, f.e, due.Key))
+	f.noError("Resume", f.inbox.Resume(f.ctx, f.e, due.Key, time.Time{}))
+	f.noError("EndBackoff", f.inbox.EndBackoff(f.ctx, f.e, due.Key))
 	f.wantDue(f.due(10, sequence.Source))
 
 	next := store.Schedule{RunAt: until.Add(time.Hour), Attempts: 1, SafeUntil: expired}
@@ -85,10 +86,21 @@ func testInboxHoldAndResume(f inboxFixture) {
 	wantEqual(f.fixture, "Held", f.summaryOf("event").Held, true)
 
 	f.noError("ForceSequence", f.inbox.ForceSequence(f.ctx, f.e, sequence))
-	f.noError("Resume", f.inbox.Resume(f.ctx, f.e, due.Key))
+	f.noError("Resume", f.inbox.Resume(f.ctx, f.e, due.Key, expired))
 	f.wantFirst(store.FirstMessage{EventID: "event"})
 	resumed := f.mustBeDue(due.MessageID)
 	wantEqual(f.fixture, "Attempts", resumed.Attempts, 1)
 	f.wantTime("FailedAt", resumed.FailedAt, time.Time{})
 	f.wantTime("SafeUntil", resumed.SafeUntil, time.Time{})
+	f.wantTime("RunAt", resumed.RunAt, resumed.ReceivedAt)
+
+	f.reschedule(resumed, store.Schedule{RunAt: until})
+	f.noError("EndBackoff", f.inbox.EndBackoff(f.ctx, f.e, due.Key))
+	failed := f.mustBeDue(due.MessageID)
+	_, err = f.inbox.Hold(f.ctx, f.e, due.MessageID, failed.RunAt, next)
+	f.noError("Hold", err)
+	f.noError("Resume", f.inbox.Resume(f.ctx, f.e, due.Key, failed.RunAt))
+	resumed = f.mustBeDue(due.MessageID)
+	f.wantTime("RunAt", resumed.RunAt, failed.RunAt)
+	f.wantTime("FailedAt", resumed.FailedAt, time.Time{})
 }
