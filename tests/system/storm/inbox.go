@@ -51,6 +51,11 @@ type inboxStorm struct {
 	// payouts lists the IDs of the messages for hangingBank.
 	payouts []string
 
+	observer *observer
+	// orderedMessages counts the committed changes, and timelyRuns the runs that checkOverlap has compared.
+	orderedMessages int
+	timelyRuns      int
+
 	// chargedUnderFaults is the number of events that the bank had charged when the faults stopped.
 	chargedUnderFaults int
 	// drainTime is how long the inbox took to empty after the hanging bank had recovered.
@@ -74,18 +79,25 @@ func (s *inboxStorm) run(ctx context.Context, length time.Duration) error {
 	if err := s.openInbox(); err != nil {
 		return err
 	}
-	if err := s.addPayouts(ctx, length); err != nil {
-		return err
-	}
 	s.responses = map[string]int{}
 	s.bank = newBank()
-	bankServer := httptest.NewServer(s.bank)
+	s.observer = &observer{began: s.began}
+	services := http.NewServeMux()
+	services.Handle("/", s.bank)
+	services.Handle(observerPath, s.observer)
+	bankServer := httptest.NewServer(services)
 	defer bankServer.Close()
 	s.hangingBank = &hangingBank{bank: newBank()}
 	hangingServer := httptest.NewServer(s.hangingBank)
 	defer hangingServer.Close()
 
 	s.workers = make([]atomic.Pointer[process], inboxProcesses)
+	if err := s.provokeOverlap(ctx, bankServer.URL, hangingServer.URL); err != nil {
+		return err
+	}
+	if err := s.addPayouts(ctx, length); err != nil {
+		return err
+	}
 	if err := s.checkIsolation(ctx, bankServer.URL, hangingServer.URL); err != nil {
 		return err
 	}
@@ -93,8 +105,10 @@ func (s *inboxStorm) run(ctx context.Context, length time.Duration) error {
 		return err
 	}
 	stopWorkers := s.startWorkers(ctx, inboxWorkerCommand, bankServer.URL, hangingServer.URL)
+	waitForProducers := s.startProducers(ctx, length)
 	outageErr := s.deliverWithFaults(ctx, length)
 	s.recoverBank(ctx)
+	waitForProducers()
 	s.drain(ctx)
 	stopWorkers()
 	bankServer.Close() // The checker must not run until the last request has ended.
@@ -110,7 +124,7 @@ func (s *inboxStorm) prepare(ctx context.Context) error {
 	if err := migrations.Up(ctx, s.db, migrations.WithPartitions(s.partitions), migrations.WithInbox()); err != nil {
 		return err
 	}
-	if _, err := s.db.ExecContext(ctx, s.database.beforeCreateTable+inboxTables); err != nil {
+	if _, err := s.db.ExecContext(ctx, s.database.beforeCreateTable+inboxTables+";"+orderingTables); err != nil {
 		return err
 	}
 	if s.database != onPostgres {
@@ -128,7 +142,9 @@ func (s *inboxStorm) distribute(ctx context.Context) error {
 	statements := `SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4);`
 	if s.seed%2 == 1 {
 		statements += `SELECT create_distributed_table('purchases', 'event', shard_count => 6);
-			SELECT create_distributed_table('receipts', 'event', shard_count => 6)`
+			SELECT create_distributed_table('receipts', 'event', shard_count => 6);
+			SELECT create_distributed_table('entities', 'entity', shard_count => 6);
+			SELECT create_distributed_table('entries', 'entity', shard_count => 6)`
 	}
 	if _, err := s.db.ExecContext(ctx, statements); err != nil {
 		return err

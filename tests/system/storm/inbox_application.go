@@ -93,6 +93,7 @@ func runShop(app *application, bankURL, hangingBankURL string, timeout time.Dura
 		in.HandleExternal(payoutSource(number), s.payOut)
 	}
 	in.Handle(orderSource, func(tx *gorm.DB, m inbox.Message) error { return s.purchase(tx, webhook.Event{ID: m.ID}) })
+	s.handleChanges()
 	endpoint := in.Webhook(webhook.Stripe(webhookSecret), s.purchase)
 	running, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	defer stop()

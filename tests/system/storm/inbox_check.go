@@ -19,7 +19,7 @@ import (
 func (s *inboxStorm) check(ctx context.Context) error {
 	s.db.SetMaxIdleConns(0) // Faults may have broken the idle connections.
 	db := s.orm.WithContext(ctx)
-	return errors.Join(s.checkEvents(db), s.checkInboxTable(db), s.checkDeadLetters(ctx))
+	return errors.Join(s.checkEvents(db), s.checkOrdering(db), s.checkInboxTable(db), s.checkDeadLetters(ctx))
 }
 
 // checkEvents compares the application's tables with the keys and the bank's charges. It does not use the library.
@@ -139,6 +139,9 @@ func (s *inboxStorm) report() error {
 	fmt.Println("Failures of the bank after charging:", s.bank.failures)
 	fmt.Println("Payouts:", len(s.payouts))
 	fmt.Println("Calls that hung:", s.hangingBank.hungCalls.Load())
+	fmt.Println("Messages with an ordering key:", s.orderedMessages)
+	fmt.Println("Runs of their handlers:", len(s.observer.runs))
+	fmt.Println("Timely runs among those:", s.timelyRuns)
 	fmt.Println("Time to empty the inbox:", s.drainTime.Round(time.Second))
 	return s.verdict()
 }
