@@ -10,7 +10,8 @@
 //	go -C tests/system/storm run . -time 60s -database mysql-cluster -dsn "$NODE1 $NODE2 $NODE3"
 //
 // With -inbox, the application stores the events in an inbox, and charges a mock bank through its outbox. A second
-// bank hangs until the end of the run:
+// bank hangs until the end of the run. Producers also add messages with ordering keys, which must not overtake or
+// overlap with each other:
 //
 //	go -C tests/system/storm run . -time 60s -inbox
 package main

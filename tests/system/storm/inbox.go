@@ -52,6 +52,8 @@ type inboxStorm struct {
 	payouts []string
 
 	observer *observer
+	// timelyFor is how long the runs of a new change count as timely.
+	timelyFor time.Duration
 	// orderedMessages counts the committed changes, and timelyRuns the runs that checkOverlap has compared.
 	orderedMessages int
 	timelyRuns      int
@@ -92,7 +94,7 @@ func (s *inboxStorm) run(ctx context.Context, length time.Duration) error {
 	defer hangingServer.Close()
 
 	s.workers = make([]atomic.Pointer[process], inboxProcesses)
-	if err := s.provokeOverlap(ctx, bankServer.URL, hangingServer.URL); err != nil {
+	if err := s.orderWithoutFaults(ctx, length/10, bankServer.URL, hangingServer.URL); err != nil {
 		return err
 	}
 	if err := s.addPayouts(ctx, length); err != nil {

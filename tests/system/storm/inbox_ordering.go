@@ -41,9 +41,9 @@ const (
 	// brokenChange is the number of the change of a broken entity that becomes a dead letter.
 	brokenChange = 1
 
-	// timelyRun is how long after Add no attempt can have outlasted Timeout, even if the server's clock jumps. Nor can a
-	// shutdown have abandoned its handler, which takes a second.
-	timelyRun = min(attemptTimeout-maxJump, time.Second)
+	// timelyUnderFaults is how long after Add no attempt can have outlasted Timeout, even if the server's clock jumps. Nor can
+	// a shutdown have abandoned its handler, which takes a second.
+	timelyUnderFaults = min(attemptTimeout-maxJump, time.Second)
 )
 
 var orderedSources = []string{postingSource, exportSource}
@@ -68,7 +68,7 @@ type change struct {
 	Entity string
 	// Number counts the committed changes of the entity from zero, or is unordered.
 	Number int
-	// TimelyUntil is the time since the start of the stress test until which no run of the change may overlap with another.
+	// TimelyUntil is relative to the start of the stress test. A run that ends sooner cannot have outlasted its timeouts.
 	TimelyUntil time.Duration
 }
 
@@ -172,30 +172,37 @@ func (o *observer) hasBegun(c change) bool {
 	return slices.ContainsFunc(o.runs, func(run *observedRun) bool { return run.Event == c.Event })
 }
 
-// provokeOverlap commits an earlier message while a later one is running. Its workers' attempts never time out, and no faults
-// are injected, so the contract excuses no overlap.
-func (s *inboxStorm) provokeOverlap(ctx context.Context, bankURLs ...string) error {
-	if s.database == onSQLite { // Its producers cannot overlap.
-		return nil
-	}
+// orderWithoutFaults runs the producers for the given time, with workers whose attempts never time out. The contract then
+// excuses no overlap. Nor does a held message become due by itself in time, so each must be resumed.
+func (s *inboxStorm) orderWithoutFaults(ctx context.Context, length time.Duration, bankURLs ...string) error {
 	s.faultsStopped.Store(true)
 	defer s.faultsStopped.Store(false)
 	stopWorkers := s.startWorkers(ctx, patientWorkerCommand, bankURLs...)
 	defer stopWorkers()
-	for _, source := range orderedSources {
-		// On a busy machine, the server may end the producer's transaction for being idle.
-		if err := withRetry(func() error { return s.commitLate(ctx, entityOf(source, rand.Uint32())) }); err != nil {
-			return fmt.Errorf("commit a message late: %w", err)
+	s.timelyFor = time.Hour
+
+	if producersCanOverlap := s.database != onSQLite; producersCanOverlap {
+		for _, source := range orderedSources {
+			// On a busy machine, the server may end the producer's transaction for being idle.
+			if err := withRetry(func() error { return s.commitLate(ctx, entityOf(source, randomName())) }); err != nil {
+				return fmt.Errorf("commit a message late: %w", err)
+			}
 		}
 	}
-	s.drain(ctx)
+	s.produce(ctx, length)
+	isEmpty := func(ctx context.Context) bool { return s.isZero(ctx, `SELECT count(*) FROM idempotency_keys_inbox`) }
+	if !await(ctx, recoveryTimeout, isEmpty) {
+		s.violated("messages with an ordering key were not processed, although no fault was injected")
+		return errViolated
+	}
 	return nil
 }
 
+// commitLate commits an earlier message while a later one is running. Each is the first of its sequence when a worker finds it.
 func (s *inboxStorm) commitLate(ctx context.Context, e entity) error {
 	db := s.orm.WithContext(ctx)
-	earlier := change{Event: e.name + "/earlier", Entity: e.name, Number: unordered, TimelyUntil: time.Hour}
-	later := change{Event: e.name + "/later", Entity: e.name, Number: unordered, TimelyUntil: time.Hour}
+	earlier := s.newChange(e, "earlier", unordered)
+	later := s.newChange(e, "later", unordered)
 	gate := make(chan struct{})
 	defer close(gate)
 	s.observer.gates.Store(later.Event, gate)
@@ -233,11 +240,19 @@ func (s *inboxStorm) commitLate(ctx context.Context, e entity) error {
 
 // startProducers adds changes for the given time, and a dead letter to each source. wait returns when those have been retried.
 func (s *inboxStorm) startProducers(ctx context.Context, length time.Duration) (wait func()) {
-	end := time.Now().Add(length)
+	s.timelyFor = timelyUnderFaults
+	afterOutage := time.Now().Add(length * 2 / 3)
 	var group sync.WaitGroup
 	for _, source := range orderedSources {
-		group.Go(func() { s.blockAndRetry(ctx, source, end.Add(-length/3)) })
+		group.Go(func() { s.blockAndRetry(ctx, source, afterOutage) })
 	}
+	group.Go(func() { s.produce(ctx, length) })
+	return group.Wait
+}
+
+func (s *inboxStorm) produce(ctx context.Context, length time.Duration) {
+	end := time.Now().Add(length)
+	var group sync.WaitGroup
 	for i := range uint64(producers) {
 		random := rand.New(rand.NewPCG(s.seed, 2*senders+i))
 		group.Go(func() {
@@ -247,7 +262,7 @@ func (s *inboxStorm) startProducers(ctx context.Context, length time.Duration) (
 			}
 		})
 	}
-	return group.Wait
+	group.Wait()
 }
 
 var errRolledBack = errors.New("the producer has rolled back")
@@ -270,7 +285,7 @@ func (s *inboxStorm) produceNext(ctx context.Context, random *rand.Rand) {
 		if locks := label < lockedEntities; locks {
 			added, err = s.addInOrder(tx, e, 1+random.IntN(3))
 		} else {
-			added = []change{s.newChange(e, rand.Uint32(), unordered)}
+			added = []change{s.newChange(e, randomName(), unordered)}
 			err = s.addChange(tx, e, added[0])
 		}
 		time.Sleep(rand.N(10 * time.Millisecond)) // Other producers overlap, or wait for the lock.
@@ -308,7 +323,7 @@ func (s *inboxStorm) addInOrder(tx *gorm.DB, e entity, count int) ([]change, err
 	if err := tx.Raw(`SELECT version FROM entities WHERE entity = ?`, e.name).Scan(&version).Error; err != nil {
 		return nil, err
 	}
-	transaction := rand.Uint32()
+	transaction := randomName()
 	var added []change
 	for number := version - count; number < version; number++ {
 		c := s.newChange(e, transaction, number)
@@ -320,10 +335,12 @@ func (s *inboxStorm) addInOrder(tx *gorm.DB, e entity, count int) ([]change, err
 	return added, nil
 }
 
-func (s *inboxStorm) newChange(e entity, transaction uint32, number int) change {
-	event := fmt.Sprintf("%s/%08x/%d", e.name, transaction, number)
-	return change{Event: event, Entity: e.name, Number: number, TimelyUntil: time.Since(s.began) + timelyRun}
+func (s *inboxStorm) newChange(e entity, transaction string, number int) change {
+	event := fmt.Sprintf("%s/%s/%d", e.name, transaction, number)
+	return change{Event: event, Entity: e.name, Number: number, TimelyUntil: time.Since(s.began) + s.timelyFor}
 }
+
+func randomName() string { return fmt.Sprintf("%012x", rand.Uint64()>>16) }
 
 func (s *inboxStorm) addChange(tx *gorm.DB, e entity, c change) error {
 	if err := tx.Exec(`INSERT INTO changes VALUES (?, ?, ?)`, c.Event, c.Entity, c.Number).Error; err != nil {

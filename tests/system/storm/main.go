@@ -35,7 +35,8 @@ Flags:
 		"and innodb_rollback_on_timeout with mysql. On Citus, an odd seed makes\n" +
 		"-inbox distribute the application's tables too"
 	inboxUsage = "test package inbox: deliver each event five times to three processes, with\n" +
-		"a database outage, a hanging service and an event that kills its process"
+		"a database outage, a hanging service and an event that kills its process.\n" +
+		"It also checks the order and overlap of messages with an ordering key"
 )
 
 // These are the first arguments of the processes that startWorkers starts.
