@@ -18,4 +18,20 @@ var stressMutants = []mutant{
 		pkg:   "tests/system/storm",
 		tests: []string{"TestInboxUnderFaults"},
 	},
+	{
+		name:  "ordered-message-is-never-held",
+		file:  "inbox/ordering.go",
+		old:   "if isBehind {",
+		new:   "if isBehind && false {",
+		pkg:   "tests/system/storm",
+		tests: []string{"TestInboxUnderFaults"},
+	},
+	{
+		name:  "late-message-never-yields",
+		file:  "inbox/ordering.go",
+		old:   "mustYield || err != nil {",
+		new:   "mustYield && false || err != nil {",
+		pkg:   "tests/system/storm",
+		tests: []string{"TestInboxUnderFaults"},
+	},
 }
