@@ -180,6 +180,8 @@ func (t inboxTarget) exportedMigrations() []migration {
 	first := &list[0]
 	first.text = withGuard(first.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.backend.inboxLocationGuard()+t.conflictGuard())
 	first.text = withGuard(first.text, downAnnotation, t.conflictGuard())
+	ordering := &list[1]
+	ordering.text = withGuard(ordering.text, downAnnotation, t.conflictGuard())
 	return list
 }
 

@@ -90,6 +90,9 @@ func TestValidateRejectsAnUnusableInbox(t *testing.T) {
 	})
 }
 
+// inboxVersionRows counts the inbox's migrations, and goose's version 0.
+var inboxVersionRows = perDatabase[int]{postgres: 4, mysql: 3, sqlite: 3}
+
 func TestInboxMigrationFollowsTheOptions(t *testing.T) {
 	t.Parallel()
 	eachMigrationTool(t, func(t *testing.T, i installation, tool migrationTool) {
@@ -108,7 +111,7 @@ func TestInboxMigrationFollowsTheOptions(t *testing.T) {
 		i.assertCount("idempotency_goose_version_inbox", -1)
 
 		requireNoError(t, i.library().up(opts...))
-		i.assertCount(schema+"versions_inbox", 2)
+		i.assertCount(schema+"versions_inbox", inboxVersionRows.of(t))
 		assertMentions(t, i.library().up(migrations.WithVersionTable("idempotency_keys_inbox")), "all four names must differ")
 	})
 }
@@ -146,7 +149,7 @@ func TestInboxMigrationRunsConcurrently(t *testing.T) {
 		}
 		runs.Wait()
 		i.assertComplete(table)
-		i.assertCount("fresh_goose_versions_inbox", 2)
+		i.assertCount("fresh_goose_versions_inbox", inboxVersionRows.of(t))
 	})
 }
 
