@@ -179,9 +179,11 @@ func (t inboxTarget) exportedMigrations() []migration {
 	list := t.migrations()
 	first := &list[0]
 	first.text = withGuard(first.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.backend.inboxLocationGuard()+t.conflictGuard())
-	first.text = withGuard(first.text, downAnnotation, t.conflictGuard())
-	ordering := &list[1]
-	ordering.text = withGuard(ordering.text, downAnnotation, t.conflictGuard())
+	for i, m := range list {
+		if !m.concurrent {
+			list[i].text = withGuard(m.text, downAnnotation, t.conflictGuard())
+		}
+	}
 	return list
 }
 

@@ -443,8 +443,8 @@ var testToolMutants = []mutant{
 	{
 		name:  "exported-inbox-rollback-drops-an-applications-table",
 		file:  "migrations/inbox.go",
-		old:   "withGuard(first.text, downAnnotation, t.conflictGuard())",
-		new:   `withGuard(first.text, downAnnotation, "")`,
+		old:   "withGuard(m.text, downAnnotation, t.conflictGuard())",
+		new:   `withGuard(m.text, downAnnotation, "")`,
 		pkg:   "tests",
 		tests: []string{"TestInboxMigrationLeavesAnApplicationsTableAlone"},
 	},
