@@ -63,7 +63,7 @@ func (a *attempt) hold(ctx context.Context, record recorder) (ending, error) {
 	next.SafeUntil = a.safeUntil()
 
 	hasWaited := age > a.holdLimit(0)
-	mayBeMismatch := !a.due.FailedAt.IsZero() // It would have no position, so step 4 would never find it.
+	mayBeMismatch := !a.due.FailedAt.IsZero() // A retried mismatch has no position, so step 4 would never resume it.
 	if hasWaited || mayBeMismatch {
 		key, err := a.lookUpKey()
 		switch {
