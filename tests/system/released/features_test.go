@@ -8,10 +8,11 @@ import (
 // missingFeatures lists what the early releases lack. Any other version is tested with every database and workload.
 // Without batch_lock, a version and a batch wait for each other in the server, because they share no advisory lock.
 var missingFeatures = map[string][]string{
-	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "batch_lock", "inbox", "export_new"},
-	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "inbox", "export_new"},
-	"0.3.0": {"mysql_failures", "sqlite_failures", "inbox", "export_new"},
-	"0.4.0": {"inbox", "export_new"},
+	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "batch_lock", "inbox", "export_new", "ordering"},
+	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "inbox", "export_new", "ordering"},
+	"0.3.0": {"mysql_failures", "sqlite_failures", "inbox", "export_new", "ordering"},
+	"0.4.0": {"inbox", "export_new", "ordering"},
+	"0.5.0": {"ordering"},
 }
 
 func (v version) supports(features ...string) bool {

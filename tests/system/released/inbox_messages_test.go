@@ -45,7 +45,7 @@ func requireInboxTakeover(t *testing.T, first, second process) {
 	reference.cli("migrate", "up", "--inbox")
 
 	second.requireAttempts(reference, 1, "new") // The others wait for their backoff or their reservation.
-	db.makePendingMessagesDue(t)
+	db.makeDue(t, "run_at IS NOT NULL")
 	second.requireAttempts(reference, 2, "failed", "running")
 	second.run("inbox", "retry")
 	second.requireAttempts(reference, 1, "dead")
@@ -85,10 +85,10 @@ func (p process) addMessages(ids ...string) {
 	p.run(append([]string{"inbox", "add"}, ids...)...)
 }
 
-// makePendingMessagesDue ends every backoff and reservation, so that a test need not wait for them.
-func (db database) makePendingMessagesDue(t *testing.T) {
+// makeDue ends the backoff, hold or reservation of the messages that match a condition, so that a test need not wait for it.
+func (db database) makeDue(t *testing.T, condition string) {
 	t.Helper()
-	requireNoError(t, db.Exec("UPDATE "+inboxTable+" SET run_at = received_at WHERE run_at IS NOT NULL").Error)
+	requireNoError(t, db.Exec("UPDATE "+inboxTable+" SET run_at = received_at WHERE "+condition).Error)
 }
 
 // requireListedErrors checks that the CLI lists a message of each kind that has failed once, with the error's text.

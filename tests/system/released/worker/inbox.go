@@ -100,7 +100,7 @@ func newInboxApp(db *gorm.DB, config inbox.Config) (*inboxApp, error) {
 	wait := idempotency.WithWait(30 * time.Second) // The server may still be rolling back a killed worker's claim.
 	in.Handle("orders", app.handleMessage, wait)
 	in.HandleExternal("emails", app.callService, wait)
-	app.endpoint = in.Webhook(webhook.GitHub(webhookSecret), app.handleEvent, wait)
+	app.endpoint = in.Webhook(newSender(), app.handleEvent, wait)
 	return app, nil
 }
 
@@ -126,13 +126,14 @@ func (app *inboxApp) attempt(tx *gorm.DB, message inbox.Message, received string
 	return app.finish()
 }
 
-// add stores a message for each handler under each ID. Its content depends only on the ID.
+// add stores a message for each handler under each ID. Its content and its ordering key depend only on the ID.
 func (app *inboxApp) add(ids []string) error {
 	for _, id := range ids {
 		header := map[string][]string{"Trace": {id, "a=ü&b; +%"}, "lower-case": {""}}
 		body := append(bytes.Repeat(everyByte(), 300), id...) // It exceeds the 64 kB of MySQL's BLOB.
 		for _, source := range []string{"orders", "emails"} {
-			if err := app.inbox.Add(app.db, inbox.Message{Source: source, ID: id + " 🎉", Header: header, Body: body}); err != nil {
+			message := inbox.Message{Source: source, ID: id + " 🎉", Header: header, Body: body}
+			if err := app.inbox.Add(app.db, withOrderingKey(message)); err != nil {
 				return err
 			}
 		}
