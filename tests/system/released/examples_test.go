@@ -29,13 +29,7 @@ func TestExamples(t *testing.T) {
 	for i, v := range released {
 		assumed := firstPreamble(t, released[i:])
 		for name, text := range readFiles(t, v, "*.md", "docs/*.md", "docs/reference/*.md") {
-			for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
-				line := fmt.Sprintf("\n//line %s/%s:%d\n", v.name, name, 1+strings.Count(text[:at[2]], "\n"))
-				snippet := assumed.parse(t, files, line+text[at[2]:at[3]])
-				shared := assumed.parse(t, files, assumed.declarations)
-				shared.Name = snippet.Name
-				programs = append(programs, []*ast.File{snippet, shared})
-			}
+			programs = append(programs, assumed.parsePage(t, files, v.name+"/"+name, text)...)
 		}
 		byDir := make(map[string][]*ast.File)
 		for name, text := range readFiles(t, v, "example*_test.go", "*/example*_test.go") {
@@ -104,6 +98,31 @@ func parsePreamble(t *testing.T, text string) preamble {
 	checked, _ := config.Check("docs", files, []*ast.File{file}, nil)
 	value := func(name string) string { return constant.StringVal(checked.Scope().Lookup(name).(*types.Const).Val()) }
 	return preamble{packages: value("packages"), declarations: value("declarations"), function: value("function")}
+}
+
+// parsePage returns the files to compile for each Go block of a page. A test file in package main is compiled with the
+// program that precedes it, and any other block with the preamble's declarations.
+func (p preamble) parsePage(t *testing.T, files *token.FileSet, name, text string) (programs [][]*ast.File) {
+	t.Helper()
+	var mainFile *ast.File
+	for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
+		line := fmt.Sprintf("\n//line %s:%d\n", name, 1+strings.Count(text[:at[2]], "\n"))
+		code := text[at[2]:at[3]]
+		snippet := p.parse(t, files, line+code)
+		inPackageMain := strings.HasPrefix(code, "package main\n")
+		testsProgram := inPackageMain && mainFile != nil && strings.Contains(code, "\nfunc Test")
+		if testsProgram {
+			programs = append(programs, []*ast.File{snippet, mainFile})
+			continue
+		}
+		if inPackageMain {
+			mainFile = snippet
+		}
+		shared := p.parse(t, files, p.declarations)
+		shared.Name = snippet.Name
+		programs = append(programs, []*ast.File{snippet, shared})
+	}
+	return programs
 }
 
 // parse parses text as a whole file, as declarations, or as statements.
