@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
@@ -113,6 +114,18 @@ func CheckSchema(ctx context.Context, db *gorm.DB) error {
 		return nil
 	})
 	return store.WithContextError(ctx, err)
+}
+
+// triageOpener is an alias, so that Plugin can embed it without exporting a field.
+type triageOpener = triage.Opener
+
+// triageOf returns the operator queries of the plugin that is registered on db.
+func triageOf(db *gorm.DB) (triage.Triage, error) {
+	p, keys, err := storeOf(db)
+	if err != nil {
+		return triage.Triage{}, err
+	}
+	return triage.New(db, keys, p.table, p.retention), nil
 }
 
 // txRunner returns the runner for the library's own statements on db, other than those of a delivery. It uses the
