@@ -3,6 +3,7 @@ package tests
 import (
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"gorm.io/gorm"
@@ -37,6 +38,9 @@ func TestHandlerThatEndsItsTransaction(t *testing.T) {
 					lostHandlerErr := returns != nil && !errors.Is(err, returns)
 					if result != nil || lostHandlerErr {
 						t.Errorf("%s: got %+v, %v; want no result and the handler's error, if any", id, result, err)
+					}
+					if returns == nil && !strings.Contains(fmt.Sprint(err), "return nil or an error instead") {
+						t.Errorf("%s: got %v, want the advice to return instead", id, err)
 					}
 					if intercepted {
 						requireUnclassifiedError(t, err)

@@ -257,6 +257,8 @@ func isOutcomeUnknown(state string) bool {
 	return false
 }
 
+const endedTxHint = "if the handler calls Commit or Rollback, return nil or an error instead"
+
 // CommitError wraps an error of COMMIT. The result wraps store.ErrOutcomeUnknown unless the transaction was certainly
 // rolled back.
 func (Dialect) CommitError(err error) error {
@@ -268,8 +270,8 @@ func (Dialect) CommitError(err error) error {
 	case CertainlyRolledBack(err):
 		return fmt.Errorf("idempotency: commit: %w", err)
 	case errors.Is(err, sql.ErrTxDone):
-		return fmt.Errorf("%w: the transaction had already been ended by the handler, other code or a cancelled context: %w",
-			store.ErrOutcomeUnknown, err)
+		return fmt.Errorf("%w: the transaction had already been ended by the handler, other code or a cancelled context: %w; %s",
+			store.ErrOutcomeUnknown, err, endedTxHint)
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }
