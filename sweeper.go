@@ -47,7 +47,7 @@ type SweeperConfig struct {
 	Pause time.Duration
 
 	// Interval is how long Run waits once no backlog is left, with up to 5% of jitter in either direction. The default
-	// is 5 minutes.
+	// is 5 minutes. A value below a millisecond, which probably lacks a unit, logs a warning.
 	Interval time.Duration
 }
 
@@ -128,6 +128,10 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 	config = config.withDefaults()
 	if err := config.validate(); err != nil {
 		return nil, err
+	}
+	if config.Interval < minDuration {
+		db.Logger.Warn(db.Statement.Context, "idempotency: SweeperConfig.Interval is %v, so Run queries the database continuously; "+
+			"multiply a number by a unit, such as time.Minute", config.Interval)
 	}
 	db = db.Session(&gorm.Session{NewDB: true})
 	sweep := keys.NewSweep(p.retention, txRunner(db, keys))

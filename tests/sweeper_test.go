@@ -403,3 +403,16 @@ func TestSweepOfManySources(t *testing.T) {
 		}
 	})
 }
+
+func TestSweeperWarnsOfAnIntervalWithoutAUnit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		for _, interval := range []time.Duration{0, 5, time.Millisecond, 5 * time.Minute} {
+			_, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{Interval: interval})
+			requireNoError(t, err)
+		}
+		assertWarnings(t, logs, "SweeperConfig.Interval is 5ns")
+	})
+}
