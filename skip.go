@@ -5,7 +5,10 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
+	"sync"
 	"sync/atomic"
+
+	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
@@ -51,6 +54,24 @@ type innerCalls struct {
 
 	// executed stays set after a rollback to a savepoint, because the skip may have caused that rollback.
 	executed atomic.Bool
+
+	// mu guards failures, which has the errors other than skips that the calls have returned.
+	mu       sync.Mutex
+	failures []error
+}
+
+// failuresIn returns the inner calls' failures that err wraps. They are not the reasons of a skip, although a loop that
+// collects its errors with fmt.Errorf makes them look so.
+func (inner *innerCalls) failuresIn(err error) []error {
+	inner.mu.Lock()
+	defer inner.mu.Unlock()
+	var found []error
+	for _, failure := range inner.failures {
+		if errtree.Contains(err, failure) {
+			found = append(found, failure)
+		}
+	}
+	return found
 }
 
 // reportToEnclosingCall records the result of a joined call with the handler that made it, if there is one.
@@ -68,6 +89,24 @@ func (c *call) reportToEnclosingCall(result delivery.Result) {
 	}
 }
 
+// reportInnerFailure records the error of a call on db with the handler that made it, if there is one. It takes a handle
+// because a call with an invalid key never has a scope. It ignores nil and skips.
+func reportInnerFailure(db *gorm.DB, err error) {
+	failures := failuresBesideSkip(err)
+	if len(failures) == 0 || txscope.Idle() || !isOpened(db) {
+		return
+	}
+	subtx, _ := txscope.Find(db)
+	enclosing := txscope.OwnerOf(subtx)
+	if enclosing == nil {
+		return
+	}
+	inner := &enclosing.Owner.(*call).inner
+	inner.mu.Lock()
+	defer inner.mu.Unlock()
+	inner.failures = append(inner.failures, failures...)
+}
+
 // reviewSkip turns a handler's ErrSkip into a failure, if acknowledging the delivery would hide a failure or lose
 // other events. It returns any other error unchanged.
 func (c *call) reviewSkip(err error) error {
@@ -83,14 +122,20 @@ func (c *call) reviewSkip(err error) error {
 	if c.inner.executed.Load() {
 		return fmt.Errorf("%w: %w", errSkipDiscardsEvents, &unskippedError{error: err})
 	}
+	if hidden := c.inner.failuresIn(err); len(hidden) > 0 {
+		return &unskippedError{error: err, failures: hidden}
+	}
 	c.warnOfInnerSkip()
 	return err
 }
 
 // AcknowledgeInnerSkip implements txscope.Owner.
-func (c *call) AcknowledgeInnerSkip() bool {
+func (c *call) AcknowledgeInnerSkip(skip error) bool {
 	// After an inner call has succeeded, the skip may have rolled back its savepoint, or ended a loop. reviewSkip rejects that.
 	if !c.inner.skipped.Load() || c.inner.executed.Load() {
+		return false
+	}
+	if hidesFailure := len(c.inner.failuresIn(skip)) > 0; hidesFailure {
 		return false
 	}
 	c.warnOfInnerSkip()

@@ -61,6 +61,76 @@ func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 	})
 }
 
+// fieldErrors is not comparable, like the errors of validation libraries.
+type fieldErrors []string
+
+func (e fieldErrors) Error() string { return strings.Join(e, ", ") }
+
+// The collected error has the form of a skip with a reason.
+func TestInnerSkipDoesNotHideALaterFailure(t *testing.T) {
+	t.Parallel()
+	failWith := func(err error) func(*gorm.DB) error {
+		return func(tx *gorm.DB) error { return viaDo(tx, "fails", func(*gorm.DB) error { return err }) }
+	}
+	failingBatch := func(source, id string) func(*gorm.DB) error {
+		return func(tx *gorm.DB) error {
+			_, err := idempotency.DoBatch(tx, source, eventsOf(id), func(*gorm.DB, []idempotency.Event) error { return errRollback })
+			return err
+		}
+	}
+	failingCalls := map[string]func(*gorm.DB) error{
+		"error":                     failWith(errRollback),
+		"permanent":                 failWith(idempotency.Permanent(errRollback)),
+		"not comparable":            failWith(fieldErrors{"amount"}),
+		"permanent, not comparable": failWith(idempotency.Permanent(fieldErrors{"amount"})),
+		"invalid ID":                stopAtFirstError(""),
+		"batch":                     failingBatch("s", "fails"),
+		"invalid ID in a batch":     failingBatch("s", ""),
+		"invalid source of a batch": failingBatch("", "fails"),
+		"invalid ID of a value": func(tx *gorm.DB) error {
+			_, _, err := idempotency.DoValue(tx, "s", "", nil, func(*gorm.DB) (int, error) { return 0, nil })
+			return err
+		},
+		"followed by an ignored failure": func(tx *gorm.DB) error {
+			defer failWith(os.ErrExist)(tx)
+			return failWith(errRollback)(tx)
+		},
+	}
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for name, fail := range failingCalls {
+			err := enter(db, name, func(tx *gorm.DB) error {
+				assertNoError(t, writeOrder(tx))
+				return fmt.Errorf("%w; %w", stopAtFirstError("skip")(tx), fail(tx))
+			})
+			if idempotency.Decide(err) == idempotency.Ack || errors.Is(err, idempotency.ErrSkip) {
+				t.Errorf("%s: got %v, want a failure", name, err)
+			}
+		}
+		assertOrderCount(t, db, "e", 0)
+	})
+}
+
+func TestSkipAfterAHandledInnerFailureIsAcknowledged(t *testing.T) {
+	t.Parallel()
+	fail := func(tx *gorm.DB) error { return viaDo(tx, "fails", func(*gorm.DB) error { return errRollback }) }
+	handlers := map[string]func(*gorm.DB) error{
+		"the failure is the reason": func(tx *gorm.DB) error { return fmt.Errorf("%w: %w", idempotency.ErrSkip, fail(tx)) },
+		"an inner skip with another reason": func(tx *gorm.DB) error {
+			_ = fail(tx)
+			return fmt.Errorf("%w: %w", stopAtFirstError("skip")(tx), os.ErrExist)
+		},
+	}
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for name, handler := range handlers {
+			if err := enter(db, name, handler); idempotency.Decide(err) != idempotency.Ack {
+				t.Errorf("%s: got %v, want an acknowledgement", name, err)
+			}
+		}
+	})
+}
+
 // An HTTP handler passes the error of its last, optional step to webhook.Error, which responds with 200.
 func TestResponseToAnInnerSkipCommitsTheHandler(t *testing.T) {
 	t.Parallel()

@@ -90,6 +90,7 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 //   - If none has skipped, the delivery rolls back, as it does in [Handler].
 //   - If one has skipped, the handler's other writes commit.
 //   - If another call has also succeeded, the delivery fails, because a loop over events may have stopped early.
+//   - If err also wraps the failure of another call, the delivery fails with that error.
 func Error(w http.ResponseWriter, r *http.Request, err error) {
 	if isSkip(err) {
 		if state := enclosingHandler(r.Context()); state != nil {

@@ -98,7 +98,7 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	}
 	// With any other response than that of Error, the skip concerned only a part of the request, such as a batch's item.
 	acknowledged := x.response.status == http.StatusOK && x.response.body.Len() == 0 && x.response.writeErr == nil
-	if skip := state.skip.Load(); skip != nil && acknowledged && !commitsAfterSkip(tx) {
+	if skip := state.skip.Load(); skip != nil && acknowledged && !commitsAfterSkip(tx, *skip) {
 		return *skip
 	}
 	if err := x.verdict(ctx, state); err != nil {
@@ -107,11 +107,11 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	return x.response.store(tx)
 }
 
-// commitsAfterSkip reports whether a call inside the handler of tx has returned Skip, and none has succeeded. That
-// skip applies only to the inner call's event, and must not discard the handler's writes.
-func commitsAfterSkip(tx *gorm.DB) bool {
-	handler, ok := tx.Statement.Context.(interface{ AcknowledgeInnerSkip() bool })
-	return ok && handler.AcknowledgeInnerSkip()
+// commitsAfterSkip reports whether skip comes from a call inside the handler of tx, and hides no other call's result.
+// It then applies only to that call's event, and must not discard the handler's writes.
+func commitsAfterSkip(tx *gorm.DB, skip error) bool {
+	handler, ok := tx.Statement.Context.(interface{ AcknowledgeInnerSkip(skip error) bool })
+	return ok && handler.AcknowledgeInnerSkip(skip)
 }
 
 // handlerContext returns the handler's context. It is derived from txCtx, which routes the handler's statements to the
