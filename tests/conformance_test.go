@@ -60,3 +60,13 @@ func TestScenarios(t *testing.T) {
 		}
 	})
 }
+
+// This module has the oldest supported version of GORM. The module tests/stores repeats the test with the newest.
+func TestHandlerBehavesAsInTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		database := testdb.Of(t)
+		dsn := database.DSN(t)
+		conformance.CompareWithTransaction(t, openDB(t, dbOptions{dsn: dsn}), database.Dialector(dsn))
+	})
+}

@@ -151,6 +151,14 @@ var joinedMutants = []mutant{
 		tests: []string{"TestInnerSkipDoesNotAcknowledgeOtherEvents"},
 	},
 	{
+		name:  "inner-skip-hides-a-later-failure",
+		file:  "skip.go",
+		old:   "len(hidden) > 0 {",
+		new:   "len(hidden) < 0 {",
+		pkg:   "tests",
+		tests: []string{"TestInnerSkipDoesNotHideALaterFailure"},
+	},
+	{
 		name:  "own-skip-fails",
 		file:  "skip.go",
 		old:   "if !c.inner.skipped.Load() {",

@@ -431,12 +431,20 @@ var contextMutants = []mutant{
 		tests: []string{"TestVictimIsATransactionWhoseRollbackReleasesItsMutex"},
 	},
 	{
+		name:  "handler-statement-reaches-later-operations",
+		file:  "call.go",
+		old:   "NewDB: isNewDB(c.db)",
+		new:   "NewDB: false",
+		pkg:   "tests",
+		tests: []string{"TestHandlerBehavesAsInTransaction"},
+	},
+	{
 		name:  "handler-inherits-cleared-conditions",
 		file:  "call.go",
 		old:   "c.db.Clauses().Session(",
 		new:   "c.db.Session(",
 		pkg:   "tests",
-		tests: []string{"TestHandlerTxInheritsSessionState"},
+		tests: []string{"TestHandlerBehavesAsInTransaction"},
 	},
 	{
 		name:  "rejected-statement-runs",
