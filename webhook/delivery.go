@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"gorm.io/gorm"
 
@@ -88,7 +89,9 @@ func (d delivery) findEarlier(tx *gorm.DB) (*idempotency.Result, error) {
 	if !couldBeStored || d.earlierID == d.id {
 		return nil, nil
 	}
-	result, err := idempotency.Replay(tx, d.source, d.earlierID, d.payload, d.opts...)
+	// A call inside a transaction rejects these two options, which the delivery has already applied.
+	opts := append(slices.Clip(d.opts), idempotency.WithBefore(nil), idempotency.WithTxOptions(nil))
+	result, err := idempotency.Replay(tx, d.source, d.earlierID, d.payload, opts...)
 	switch {
 	case err == nil:
 		return result, nil

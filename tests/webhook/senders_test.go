@@ -1,9 +1,11 @@
 package webhook_test
 
 import (
+	"context"
 	"crypto/hmac"
 	"crypto/sha1"
 	"crypto/sha256"
+	"database/sql"
 	"encoding/base64"
 	"encoding/hex"
 	"errors"
@@ -518,4 +520,24 @@ func TestFieldIDExplainsABodyThatIsAnArray(t *testing.T) {
 	if !errors.Is(err, webhook.ErrBody) || w.Code != http.StatusBadRequest || !strings.Contains(w.Body.String(), "not a JSON object") {
 		t.Errorf("got %v and the response %d %s, want ErrBody and its cause", err, w.Code, w.Body)
 	}
+}
+
+func TestEarlierIDWorksWithOptions(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		for name, option := range map[string]idempotency.Option{
+			"WithBefore":    idempotency.WithBefore(func(context.Context, string) error { return nil }),
+			"WithTxOptions": idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelSerializable}),
+		} {
+			handler := webhook.Handler(db, webhook.GitHub(secret), store, option)
+			deliver(handler, "github", name+"-old", `{"id":"`+name+`-old"}`)
+			for id, want := range map[string]string{name + "-old": "true", name + "-new": ""} {
+				w := deliver(handler, "github", id, `{"id":"`+id+`"}`, "X-Github-Hook-Id", "42")
+				if replayed := w.Header().Get("Idempotent-Replayed"); w.Code != http.StatusOK || replayed != want {
+					t.Errorf("%s: got %d and Idempotent-Replayed %q, want 200 and %q", id, w.Code, replayed, want)
+				}
+			}
+		}
+	})
 }
