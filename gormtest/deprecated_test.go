@@ -80,3 +80,16 @@ func TestMockExpectsPayload(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestAnswersExpectsAResponse(t *testing.T) {
+	t.Parallel()
+	db, mock := NewMock(t)
+	header := map[string][]string{"Location": {"/o1"}}
+	Expect(mock).Claim("shop", "json").Won().Answers(201, 7).Commits()
+	Expect(mock).Claim("shop", "raw").Won().AnswersRaw(202, header, []byte("ok")).Commits()
+	_, jsonErr := idempotency.Do(db, "shop", "json", nil, responds(201, 7))
+	_, rawErr := idempotency.Do(db, "shop", "raw", nil, respondsRaw(header, "ok"))
+	if err := errors.Join(jsonErr, rawErr); err != nil {
+		t.Fatal(err)
+	}
+}

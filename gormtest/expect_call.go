@@ -1,6 +1,8 @@
 package gormtest
 
 import (
+	"crypto/sha256"
+
 	"github.com/DATA-DOG/go-sqlmock"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -10,6 +12,7 @@ import (
 // script queues the statements of one call in one dialect.
 type script interface {
 	claimScript
+	lookupScript
 	batchScript
 	handlerScript
 
@@ -27,6 +30,16 @@ type claimScript interface {
 	rollBack()
 }
 
+// lookupScript covers the lookups that only some calls make.
+type lookupScript interface {
+	// lookUpBefore covers a call up to the function of WithBefore. The lookup returns no row, until findBefore gives it one.
+	lookUpBefore() *sqlmock.ExpectedQuery
+	findBefore(lookup *sqlmock.ExpectedQuery, key storedKey)
+
+	// missEarlierID covers a call of Replay inside a handler, for any ID, which is not found.
+	missEarlierID()
+}
+
 // batchScript covers a transaction of a batch up to its handler. If there is none to run, it includes the rollback.
 type batchScript interface {
 	claimBatch(keys batchKeys)
@@ -36,7 +49,7 @@ type batchScript interface {
 // handlerScript covers a call after the handler's statements. Only standalone calls use commit and failCommit.
 type handlerScript interface {
 	failHandler()
-	storeResponse(status int, header []byte, body bodyMatcher)
+	storeResponse(status int, header, body sqlmock.Argument)
 	complete()
 	commit()
 	failCommit(err error)
@@ -59,7 +72,29 @@ func (k storedKey) digestOr(claimed []byte) []byte {
 	return k.digest
 }
 
-// call is an expected call of idempotency.Do or Inbox.Add, or of DoBatch if eventID is empty. Its methods are the same for
+// uncheckedScheme names the digest of a row that is found before any statement has revealed the call's own digest. The
+// plugin does not know the name, so it replays the row for any payload.
+const uncheckedScheme = "gormtest: any payload"
+
+var uncheckedDigest = append([]byte(uncheckedScheme+":"), make([]byte, sha256.Size)...)
+
+// beforeLookup is shared by the copies of a claim that has WithBefore.
+type beforeLookup struct {
+	// queued is nil once an outcome has taken it.
+	queued *sqlmock.ExpectedQuery
+}
+
+// take returns the lookup that WithBefore has queued, or a new one if a test reuses the claim for another delivery.
+func (b *beforeLookup) take(s script) *sqlmock.ExpectedQuery {
+	lookup := b.queued
+	if lookup == nil {
+		return s.lookUpBefore()
+	}
+	b.queued = nil
+	return lookup
+}
+
+// call is an expected call of idempotency.Do, DoBatch or Inbox.Add. A batch has no eventID. The methods are the same for
 // all dialects.
 type call struct {
 	handle  Expectations
@@ -68,6 +103,11 @@ type call struct {
 
 	// sum is the checksum of the expected payload, or "" to accept any.
 	sum string
+
+	// before is nil unless the call has WithBefore.
+	before *beforeLookup
+
+	hasEarlierID bool
 }
 
 func (c call) isJoined() bool { return c.handle.depth > 0 }
@@ -77,6 +117,9 @@ func (c call) key() store.Key { return store.Key{Source: c.source, EventID: c.ev
 // start expects everything before the claim, and returns the script for the rest of the call.
 func (c call) start() script {
 	s := c.newScript()
+	if c.before != nil {
+		c.before.take(s)
+	}
 	s.begin()
 	return s
 }
@@ -93,9 +136,14 @@ func (c call) newScript() script {
 }
 
 func (c call) expectDuplicate(key storedKey) {
-	script := c.start()
-	script.findKey(key)
-	script.rollBack()
+	if c.before != nil {
+		script := c.newScript()
+		script.findBefore(c.before.take(script), key)
+	} else {
+		script := c.start()
+		script.findKey(key)
+		script.rollBack()
+	}
 	c.markStored()
 }
 

@@ -5,6 +5,9 @@ import (
 	"database/sql/driver"
 	"encoding/json"
 	"fmt"
+	"net/http"
+
+	"github.com/DATA-DOG/go-sqlmock"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 )
@@ -21,20 +24,73 @@ func (d *digestCapture) Match(value driver.Value) bool {
 	return ok
 }
 
-// bodyMatcher matches the body of a response.
-type bodyMatcher struct {
-	// want is nil if the response has no body.
+// anyEarlierID matches the ID in the lookup of an earlier ID, and lets a failure name that lookup.
+type anyEarlierID struct{}
+
+// Match implements sqlmock.Argument.
+func (anyEarlierID) Match(driver.Value) bool { return true }
+
+// contentMatcher matches a body, or the headers of a response.
+type contentMatcher struct {
+	// want is nil if there must be no content.
 	want []byte
 
-	// equal compares two bodies.
 	equal func(got, want []byte) bool
 }
 
 // Match implements sqlmock.Argument.
-func (b bodyMatcher) Match(value driver.Value) bool {
-	got, _ := value.([]byte)
-	samePresence := (got == nil) == (b.want == nil)
-	return samePresence && b.equal(got, b.want)
+func (m contentMatcher) Match(value driver.Value) bool {
+	got := contentOf(value)
+	samePresence := (got == nil) == (m.want == nil)
+	return samePresence && m.equal(got, m.want)
+}
+
+// customMatcher passes content to a test's own matcher, with the same type in every dialect.
+type customMatcher struct{ matcher sqlmock.Argument }
+
+// Match implements sqlmock.Argument.
+func (m customMatcher) Match(value driver.Value) bool { return m.matcher.Match(contentOf(value)) }
+
+// contentOf returns nil for NULL. PostgreSQL receives headers as a string.
+func contentOf(value driver.Value) []byte {
+	if text, ok := value.(string); ok {
+		return []byte(text)
+	}
+	content, _ := value.([]byte)
+	return content
+}
+
+func matchJSON(body any) sqlmock.Argument {
+	if matcher, ok := body.(sqlmock.Argument); ok {
+		return customMatcher{matcher: matcher}
+	}
+	return contentMatcher{want: encodeBody(body), equal: equalJSON}
+}
+
+func matchRaw(body any) sqlmock.Argument {
+	switch body := body.(type) {
+	case sqlmock.Argument:
+		return customMatcher{matcher: body}
+	case json.RawMessage:
+		return contentMatcher{want: body, equal: bytes.Equal}
+	case nil, []byte, string:
+		return contentMatcher{want: contentOf(body), equal: bytes.Equal}
+	}
+	panic(fmt.Sprintf("gormtest: RespondsRaw: the body has type %T, want []byte, string or sqlmock.Argument", body))
+}
+
+func matchHeader(header any) sqlmock.Argument {
+	switch header := header.(type) {
+	case sqlmock.Argument:
+		return customMatcher{matcher: header}
+	case nil:
+		return matchJSON(encodeHeader(nil))
+	case http.Header:
+		return matchJSON(encodeHeader(header))
+	case map[string][]string:
+		return matchJSON(encodeHeader(header))
+	}
+	panic(fmt.Sprintf("gormtest: RespondsRaw: the header has type %T, want http.Header, map[string][]string or sqlmock.Argument", header))
 }
 
 // equalJSON compares JSON by value. Text without a canonical form, such as an object that repeats a name, is equal

@@ -108,12 +108,31 @@ func (s *sqlbaseScript) find(key storedKey, completedAt driver.Value) {
 	digest := &digestCapture{}
 	s.steps.loseClaim(digest)
 	lookup := s.lookUp(s.latestSuffix)
-	digest.onMatch = func(claimed []byte) {
-		lookup.WillReturnRows(sqlmock.NewRows(sqlbaseColumns).AddRow(
-			key.digestOr(claimed), key.status, nullable(key.header), key.body != nil, nullable(key.body),
-			sqlbaseClaimedAt, completedAt, nil,
-		))
+	digest.onMatch = func(claimed []byte) { lookup.WillReturnRows(sqlbaseRow(key, claimed, completedAt)) }
+}
+
+// sqlbaseRow returns the result of a lookup. digest applies unless key has its own.
+func sqlbaseRow(key storedKey, digest []byte, completedAt driver.Value) *sqlmock.Rows {
+	return sqlmock.NewRows(sqlbaseColumns).AddRow(
+		key.digestOr(digest), key.status, nullable(key.header), key.body != nil, nullable(key.body),
+		sqlbaseClaimedAt, completedAt, nil,
+	)
+}
+
+func (s *sqlbaseScript) lookUpBefore() *sqlmock.ExpectedQuery {
+	if s.startSchemaCheck() {
+		s.checkSchema()
 	}
+	return s.lookUp(s.committedSuffix)
+}
+
+func (*sqlbaseScript) findBefore(lookup *sqlmock.ExpectedQuery, key storedKey) {
+	lookup.WillReturnRows(sqlbaseRow(key, uncheckedDigest, sqlbaseClaimedAt))
+}
+
+// lookUpEarlierID is lookUp for any ID.
+func (s *sqlbaseScript) lookUpEarlierID(suffix string) {
+	s.handle.query(sqlbase.LookupStatement(s.table)+suffix, s.source, anyEarlierID{}).WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
 }
 
 func (s *sqlbaseScript) failHandler() {
@@ -121,8 +140,8 @@ func (s *sqlbaseScript) failHandler() {
 	s.rollBack()
 }
 
-func (s *sqlbaseScript) storeResponse(status int, header []byte, body bodyMatcher) {
-	s.update(status, nullable(header), body)
+func (s *sqlbaseScript) storeResponse(status int, header, body sqlmock.Argument) {
+	s.update(status, header, body)
 }
 
 // complete expects the completion of a handler that did not respond.

@@ -18,6 +18,11 @@ var (
 	errSQLiteNoTransaction = errors.New("cannot rollback - no transaction is active")
 )
 
+const (
+	sqliteTxProbe       = sqlite.TxProbeStatement
+	sqliteOnlyCommitted = " AND NOT (SELECT read_uncommitted FROM pragma_read_uncommitted)"
+)
+
 // sqliteScript is the script of a call on SQLite.
 type sqliteScript struct {
 	sqlbaseScript
@@ -63,6 +68,14 @@ func (s *sqliteScript) loseClaim(digest sqlmock.Argument) {
 }
 
 func (s *sqliteScript) failClaim(err error) { s.rejectInsert(s.claimed, sqlmock.AnyArg(), err) }
+
+// findBefore also expects the lookup that confirms that the row is committed.
+func (s *sqliteScript) findBefore(lookup *sqlmock.ExpectedQuery, key storedKey) {
+	s.sqlbaseScript.findBefore(lookup, key)
+	s.sqlbaseScript.findBefore(s.lookUp(sqliteOnlyCommitted), key)
+}
+
+func (s *sqliteScript) missEarlierID() { s.lookUpEarlierID("") }
 
 func (s *sqliteScript) rejectInsert(eventIDs []string, digest sqlmock.Argument, err error) {
 	s.insert(eventIDs, digest).WillReturnError(err)
@@ -132,7 +145,7 @@ func (s *sqliteScript) beginBatch(keys batchKeys) {
 		return
 	}
 	s.prepare()
-	s.lookUpBatch(keys.all, " AND NOT (SELECT read_uncommitted FROM pragma_read_uncommitted)", keys.taken)
+	s.lookUpBatch(keys.all, sqliteOnlyCommitted, keys.taken)
 	if len(keys.fresh) > 0 {
 		s.handle.mock.ExpectBegin()
 	}
@@ -143,11 +156,11 @@ func (s *sqliteScript) addMessage(message expectedMessage) {
 	args := sqlbase.AddMessageArgs(message.row)
 	if s.isJoined() {
 		s.beforeMessage()
-		s.insertMessage(statement, args, message)
+		s.handle.insertMessage(statement, args, message)
 		return
 	}
 	s.handle.mock.ExpectBegin()
-	s.insertMessage(statement, args, message)
+	s.handle.insertMessage(statement, args, message)
 	if message.err != nil {
 		s.rollBack()
 	} else {

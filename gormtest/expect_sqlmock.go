@@ -35,13 +35,24 @@ func (e Expectations) name(expected fmt.Stringer, text string, args []driver.Val
 	}
 }
 
+// orStatement returns a copy whose expectations also match another text, if the mock uses regular expressions.
+func (e Expectations) orStatement(alternative string) Expectations {
+	e.alternative = alternative
+	return e
+}
+
 // pattern returns a statement in the form that the mock's matcher needs: verbatim, or as an exact regular expression.
 func (e Expectations) pattern(statement string) string {
-	if usesRegexp(e.mock) {
-		return "^" + regexp.QuoteMeta(statement) + "$"
+	switch {
+	case !usesRegexp(e.mock):
+		return statement
+	case e.alternative != "" && e.alternative != statement:
+		return exactPattern(statement) + "|" + exactPattern(e.alternative)
 	}
-	return statement
+	return exactPattern(statement)
 }
+
+func exactPattern(statement string) string { return "^" + regexp.QuoteMeta(statement) + "$" }
 
 // usesRegexp reports whether a mock has go-sqlmock's default matcher. That is assumed if its matcher is unknown.
 func usesRegexp(mock sqlmock.Sqlmock) bool {

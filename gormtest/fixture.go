@@ -51,6 +51,8 @@ func Stripe(event, attempt int) Fixture {
 // Add the header to check that your handler uses the right one:
 //
 //	fixture.Header.Set("X-GitHub-Hook-ID", "42") // Event.ID is now fixture.EventID + " 42"
+//
+// On a mock, the claim then needs [ExpectedClaim.WithEarlierID].
 func GitHub(event int) Fixture {
 	id := fmt.Sprintf("72d3162e-cc78-11e3-81ab-%012x", event)
 	header := jsonHeader()

@@ -25,15 +25,18 @@ func MigrateInbox(t testing.TB, db *gorm.DB) {
 	}
 }
 
-// Add expects a call of Inbox.Add in package inbox, for a message with this source and ID. Nothing is queued until you
-// specify the outcome:
+// AnyID matches any message ID in [Expectations.Add] and [ExpectedHandler.Add]. Use it if the ID is random.
+const AnyID = ""
+
+// Add expects a call of Inbox.Add in package inbox, for a message with this source and ID, which may be [AnyID]. It also
+// covers a request to Inbox.Webhook. Nothing is queued until you specify the outcome:
 //
 //	gormtest.Expect(mock).Add("receipts", "evt_1").WithBody(receipt).Succeeds()
 //
 // For a call in a handler, use [ExpectedHandler.Add]. For one in your own transaction, first call
 // [Expectations.InTransaction]. Workers cannot be mocked: call your handler directly, or use a real database.
 //
-// On MySQL, expect "SELECT @@max_allowed_packet" yourself before a message of about 1 MiB or more.
+// On your own mock of MySQL, expect "SELECT @@max_allowed_packet" before a message of about 1 MiB or more.
 func (e Expectations) Add(source, id string) ExpectedAdd {
 	return ExpectedAdd{call: call{handle: e, source: source, eventID: id}}
 }
@@ -46,7 +49,7 @@ type ExpectedAdd struct {
 	call call
 
 	// body is nil to accept any.
-	body []byte
+	body sqlmock.Argument
 
 	orderingKey string
 }
@@ -58,9 +61,13 @@ func (a ExpectedAdd) WithOrderingKey(key string) ExpectedAdd {
 }
 
 // WithBody returns a copy that also checks the message's body. body is a []byte, or a value to encode as JSON; nil means
-// an empty body. JSON is compared by value, and anything else byte for byte.
+// an empty body. JSON is compared by value, and anything else byte for byte. body can also be a sqlmock.Argument, which
+// receives a []byte.
 func (a ExpectedAdd) WithBody(body any) ExpectedAdd {
-	a.body = append([]byte{}, encodeBody(body)...)
+	if _, isMatcher := body.(sqlmock.Argument); !isMatcher {
+		body = append([]byte{}, encodeBody(body)...) // A message's body is never NULL.
+	}
+	a.body = matchJSON(body)
 	return a
 }
 
@@ -83,7 +90,7 @@ type expectedMessage struct {
 	row store.NewMessage
 
 	// body is nil to accept any.
-	body []byte
+	body sqlmock.Argument
 
 	// err is nil if the statement succeeds.
 	err error
@@ -97,8 +104,17 @@ const messageArgCount = 6
 const mockedPosition int64 = 1
 
 // readPosition expects the query that precedes the INSERT of a message with an ordering key, on PostgreSQL and MySQL.
-func (c call) readPosition(query string, args []any) {
-	c.handle.query(query, driverValues(args)...).WillReturnRows(sqlmock.NewRows([]string{"position"}).AddRow(mockedPosition))
+func (e Expectations) readPosition(query string, args []any) {
+	expected := driverValues(args)
+	expected[2] = matchID(args[2]) // The ID follows the ordering key and the source.
+	e.query(query, expected...).WillReturnRows(sqlmock.NewRows([]string{"position"}).AddRow(mockedPosition))
+}
+
+func matchID(id any) driver.Value {
+	if id == AnyID {
+		return sqlmock.AnyArg()
+	}
+	return id
 }
 
 func driverValues(args []any) []driver.Value {
@@ -110,13 +126,13 @@ func driverValues(args []any) []driver.Value {
 }
 
 // insertMessage expects the INSERT of a message. args are what the store would send for message.row.
-func (c call) insertMessage(statement string, args []any, message expectedMessage) {
+func (e Expectations) insertMessage(statement string, args []any, message expectedMessage) {
 	body := sqlmock.AnyArg()
 	if message.body != nil {
-		body = bodyMatcher{want: message.body, equal: equalJSON}
+		body = message.body
 	}
-	expected := []driver.Value{args[0], args[1], sqlmock.AnyArg(), sqlmock.AnyArg(), sqlmock.AnyArg(), body}
-	c.handle.exec(statement, append(expected, driverValues(args[messageArgCount:])...)...).
+	expected := []driver.Value{matchID(args[0]), args[1], sqlmock.AnyArg(), sqlmock.AnyArg(), sqlmock.AnyArg(), body}
+	e.exec(statement, append(expected, driverValues(args[messageArgCount:])...)...).
 		WillReturnResult(sqlmock.NewResult(0, 1)).
 		WillReturnError(message.err)
 }
@@ -133,6 +149,9 @@ func describeInboxSQL(text string, args []driver.Value) string {
 }
 
 func describeMessageID(id, source driver.Value) string {
+	if id == sqlmock.AnyArg() {
+		return fmt.Sprintf("a message from %q", source)
+	}
 	return fmt.Sprintf("the message %q from %q", id, source)
 }
 
@@ -144,11 +163,8 @@ func describeMessage(args []driver.Value) string {
 	if len(args) > messageArgCount {
 		description += describeOrderingKey(args[messageArgCount])
 	}
-	switch body := args[messageArgCount-1].(type) {
-	case bodyMatcher:
-		return description + shorten(fmt.Sprintf(" with body %#q", body.want))
-	case []byte:
-		return description + shorten(fmt.Sprintf(" with body %#q", body))
+	if body := args[messageArgCount-1]; body != sqlmock.AnyArg() {
+		description += shorten(" with " + describeContent("body", body))
 	}
 	return description
 }

@@ -36,7 +36,10 @@ func (m conciseMock) ExpectationsWereMet() error { return m.mismatches.unmet() }
 // unmet when the test ends fails it, with one line that says what the mock received instead.
 //
 // In that line, "the completion" is the statement that stores the response. If the mock got the completion but wants
-// COMMIT, add [ExpectedHandler.Answers].
+// COMMIT, add [ExpectedHandler.Responds].
+//
+// The mock accepts savepoints without an expectation, and the plugin's checks of the connection and its settings. A store
+// that joins the handler's transaction therefore needs only its own statements, without BEGIN and COMMIT.
 //
 // For MySQL or SQLite, use [NewMockWith]. For other settings, create the mock with sqlmock.New and pass it to [Expect].
 func NewMock(t testing.TB) (*gorm.DB, *Mock) {

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"database/sql/driver"
+	"errors"
 
 	"github.com/DATA-DOG/go-sqlmock"
 
@@ -62,6 +63,9 @@ type mockConn struct {
 	sqlmock.Sqlmock
 
 	mismatches *mismatches
+
+	// tx is nil outside a transaction. database/sql serializes the calls on a connection.
+	tx *mockTx
 }
 
 // BeginTx implements driver.ConnBeginTx.
@@ -69,24 +73,42 @@ func (c *mockConn) BeginTx(ctx context.Context, options driver.TxOptions) (drive
 	if _, err := c.sqlmockConn.BeginTx(ctx, options); err != nil {
 		return nil, c.check(err, "BEGIN", nil)
 	}
+	c.tx = &mockTx{}
 	return c, nil
 }
 
 // Commit implements driver.Tx.
-func (c *mockConn) Commit() error { return c.check(c.sqlmockConn.Commit(), "COMMIT", nil) }
+func (c *mockConn) Commit() error {
+	if c.tx.recovered {
+		c.mismatches.markIgnored(c.tx.rejection)
+	}
+	c.tx = nil
+	return c.check(c.sqlmockConn.Commit(), "COMMIT", nil)
+}
 
 // Rollback implements driver.Tx.
-func (c *mockConn) Rollback() error { return c.check(c.sqlmockConn.Rollback(), "ROLLBACK", nil) }
+func (c *mockConn) Rollback() error {
+	c.tx = nil
+	return c.check(c.sqlmockConn.Rollback(), "ROLLBACK", nil)
+}
 
 // ExecContext implements driver.ExecerContext.
 func (c *mockConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	if c.tx != nil && isBookkeeping(query) {
+		return c.execBookkeeping(ctx, query)
+	}
+	c.meetSavepointExpectation(ctx)
 	result, err := c.sqlmockConn.ExecContext(ctx, query, args)
 	return result, c.check(err, query, args)
 }
 
 // QueryContext implements driver.QueryerContext.
 func (c *mockConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	c.meetSavepointExpectation(ctx)
 	rows, err := c.sqlmockConn.QueryContext(ctx, query, args)
+	if value, isSetting := serverSettings[query]; isSetting && isRejection(err) {
+		return &settingRows{value: value}, nil
+	}
 	return rows, c.check(err, query, args)
 }
 
@@ -98,5 +120,9 @@ func (c *mockConn) check(err error, query string, args []driver.NamedValue) erro
 	for i, arg := range args {
 		values[i] = arg.Value
 	}
-	return c.mismatches.check(err, describeSQL(store.Table{Name: store.DefaultTable}, query, values))
+	err = c.mismatches.check(err, describeSQL(store.Table{Name: store.DefaultTable}, query, values))
+	if c.tx != nil && c.tx.rejection == nil {
+		errors.As(err, &c.tx.rejection)
+	}
+	return err
 }

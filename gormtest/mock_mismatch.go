@@ -1,6 +1,7 @@
 package gormtest
 
 import (
+	"cmp"
 	"context"
 	"database/sql/driver"
 	"errors"
@@ -64,6 +65,9 @@ type mismatches struct {
 
 	// rejected has the first rejection for each expectation.
 	rejected []*mismatchError
+
+	// ignored is the first rejection that the plugin has rolled back, and whose transaction has then committed.
+	ignored *mismatchError
 }
 
 // namedExpectation is an expectation for one of the plugin's statements.
@@ -85,15 +89,17 @@ var rejectionPattern = regexp.MustCompile(`(?s)^(all expectations were already f
 	`|(Exec)?Query: could not match actual sql` +
 	`|(Exec)?Query '.*', arguments do not match)`)
 
+func isRejection(err error) bool { return err != nil && rejectionPattern.MatchString(err.Error()) }
+
 // check returns a mismatchError in place of err if the mock has rejected the statement got.
 func (m *mismatches) check(err error, got string) error {
-	if !rejectionPattern.MatchString(err.Error()) {
+	if !isRejection(err) {
 		return err
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	want, _ := m.next()
-	mismatch := &mismatchError{got: got, want: want, hint: hintFor(err, want)}
+	mismatch := &mismatchError{got: got, want: want, hint: cmp.Or(methodHint(got, want), hintFor(err, want))}
 	if position := userCaller(); position != "" {
 		mismatch.position = path.Base(position)
 	}
@@ -102,6 +108,24 @@ func (m *mismatches) check(err error, got string) error {
 		m.rejected = append(m.rejected, mismatch)
 	}
 	return mismatch
+}
+
+var rawResponsePattern = regexp.MustCompile(`^` + completionName + `.* with status \d+, `)
+
+// methodHint names the method that expects one of the two statements, if it is the plugin's. It may return "".
+func methodHint(got, want string) string {
+	key, isLookup := strings.CutPrefix(got, lookupName)
+	switch {
+	case isLookup && (want == "BEGIN" || want == claimName+key):
+		return "if the call has the option WithBefore, expect Claim(source, id).WithBefore()"
+	case isLookup && !strings.HasPrefix(want, lookupName) && want != noStatement:
+		return "if that is the event's earlier ID, expect Claim(source, id).WithEarlierID()"
+	case strings.HasPrefix(want, "`SAVEPOINT"):
+		return "that savepoint begins an inner call, a call with InTransaction, or " + earlierLookupName
+	case rawResponsePattern.MatchString(got) && !rawResponsePattern.MatchString(want):
+		return "a response with a header needs RespondsRaw"
+	}
+	return ""
 }
 
 var argumentTypesPattern = regexp.MustCompile(`(?s)expected \[(\S+) - .*does not match actual \[(\S+) - `)
@@ -139,7 +163,7 @@ func (m *mismatches) latestFor(want string) *mismatchError {
 func (m *mismatches) next() (want string, found bool) {
 	err := m.mock.ExpectationsWereMet()
 	if err == nil {
-		return "no further statement", false
+		return noStatement, false
 	}
 	text := strings.TrimPrefix(err.Error(), "there is a remaining expectation which was not matched: ")
 	for _, named := range m.names {
@@ -150,17 +174,33 @@ func (m *mismatches) next() (want string, found bool) {
 	return describeExpectation(text), true
 }
 
-// unmet returns an error if an expectation is unmet.
+// awaits reports whether the first unmet expectation is one that Expect has queued for a statement without arguments.
+func (m *mismatches) awaits(statement string) bool {
+	err := m.mock.ExpectationsWereMet()
+	return err != nil && strings.Contains(err.Error(), exactPattern(statement))
+}
+
+// markIgnored makes a rejection fail the test, even if every expectation is met.
+func (m *mismatches) markIgnored(mismatch *mismatchError) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.ignored = cmp.Or(m.ignored, mismatch)
+}
+
+// unmet returns an error if an expectation is unmet, or a rejection was ignored.
 func (m *mismatches) unmet() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if m.ignored != nil {
+		return m.ignored
+	}
 	want, found := m.next()
 	if !found {
 		return nil
 	}
 	mismatch := m.latestFor(want)
 	if mismatch == nil {
-		mismatch = &mismatchError{got: "no further statement", want: want}
+		mismatch = &mismatchError{got: noStatement, want: want}
 	}
 	return mismatch
 }
@@ -202,6 +242,13 @@ func (f mismatchFilter) LogMode(level logger.LogLevel) logger.Interface {
 	return mismatchFilter{Interface: f.Interface.LogMode(level)}
 }
 
+// Warn implements logger.Interface. It omits the warning about the digest that the mock itself has made up.
+func (f mismatchFilter) Warn(ctx context.Context, format string, args ...any) {
+	if !slices.Contains(args, any(uncheckedScheme)) {
+		f.Interface.Warn(ctx, format, args...)
+	}
+}
+
 // Trace implements logger.Interface.
 func (f mismatchFilter) Trace(ctx context.Context, began time.Time, statement func() (string, int64), err error) {
 	if !errors.As(err, new(*mismatchError)) {
@@ -234,6 +281,10 @@ func describeExpectation(text string) string {
 }
 
 const (
+	noStatement       = "no further statement"
+	claimName         = "the claim of "
+	lookupName        = "the lookup of "
+	earlierLookupName = "the lookup that WithEarlierID expects"
 	completionName    = "the completion of "
 	failureRecordName = "the record of a failure"
 )
@@ -271,10 +322,14 @@ func describePluginSQL(text string, args []driver.Value) string {
 		return ""
 	case args[0] == "":
 		return "the schema check"
+	case args[1] == anyEarlierID{}:
+		return earlierLookupName
 	case strings.HasPrefix(text, "INSERT"):
-		return "the claim of " + describeKeys(args[0], claimedIDs(args))
+		return claimName + describeKeys(args[0], claimedIDs(args))
 	case strings.HasPrefix(text, "SELECT") && strings.Contains(text, "payload_digest"):
-		return "the lookup of " + describeKeys(args[0], args[1:])
+		return lookupName + describeKeys(args[0], args[1:])
+	case strings.HasPrefix(text, "SELECT") && strings.Contains(text, "advisory"): // PostgreSQL's Peek also takes a lock's number.
+		return lookupName + describeKeys(args[0], args[1:2])
 	case isCompletion && strings.Contains(text, "$1"): // PostgreSQL takes the key first.
 		return completionName + describeKeys(args[0], args[1:2]) + describeResponse(args[2], args[3], args[4])
 	case isCompletion:
@@ -310,15 +365,25 @@ func describeResponse(status, header, body driver.Value) string {
 	}
 	description := fmt.Sprintf(" with status %d", status)
 	if header != nil {
-		description += fmt.Sprintf(", header %#q", header)
+		description += ", " + describeContent("header", header)
 	}
-	if expected, ok := body.(bodyMatcher); ok {
-		body = nullable(expected.want)
+	return description + " and " + describeContent("body", body)
+}
+
+// describeContent describes a body or a header, or its matcher.
+func describeContent(kind string, content driver.Value) string {
+	switch content := content.(type) {
+	case nil:
+		return "no " + kind
+	case contentMatcher:
+		return describeContent(kind, nullable(content.want))
+	case customMatcher:
+		if content.matcher == sqlmock.AnyArg() {
+			return "any " + kind
+		}
+		return fmt.Sprintf("a %s that %T matches", kind, content.matcher)
 	}
-	if body == nil {
-		return description + " and no body"
-	}
-	return description + fmt.Sprintf(" and body %#q", body)
+	return fmt.Sprintf("%s %#q", kind, content)
 }
 
 func describeOtherSQL(text string, args []driver.Value) string {

@@ -75,19 +75,19 @@ func TestMockExpectsEveryOutcome(t *testing.T) {
 		},
 		{
 			name:    "won with a response",
-			expect:  func(c ExpectedClaim) { c.Won().Answers(201, map[string]int{"b": 1, "a": 9007199254740993}).Commits() },
+			expect:  func(c ExpectedClaim) { c.Won().Responds(201, map[string]int{"b": 1, "a": 9007199254740993}).Commits() },
 			handler: responds(201, json.RawMessage(`{"a": 9007199254740993, "b": 1}`)),
 			want:    `201 "{\"a\": 9007199254740993, \"b\": 1}" false`,
 		},
 		{
 			name:    "won with a response in bytes",
-			expect:  func(c ExpectedClaim) { c.Won().Answers(201, []byte(`{"a":1}`)).Commits() },
+			expect:  func(c ExpectedClaim) { c.Won().Responds(201, []byte(`{"a":1}`)).Commits() },
 			handler: responds(201, map[string]int{"a": 1}),
 			want:    `201 "{\"a\":1}" false`,
 		},
 		{
 			name:    "won with a raw response",
-			expect:  func(c ExpectedClaim) { c.Won().AnswersRaw(202, header, []byte("\xff")).Commits() },
+			expect:  func(c ExpectedClaim) { c.Won().RespondsRaw(202, header, []byte("\xff")).Commits() },
 			handler: respondsRaw(header, "\xff"),
 			want:    `202 "\xff" false`,
 		},
@@ -95,7 +95,7 @@ func TestMockExpectsEveryOutcome(t *testing.T) {
 			name: "won with a nested event",
 			expect: func(c ExpectedClaim) {
 				won := c.Won()
-				won.Claim("stripe", "inner").Won().Answers(200, 1).Commits()
+				won.Claim("stripe", "inner").Won().Responds(200, 1).Commits()
 				won.Commits()
 			},
 			handler: func(tx *gorm.DB) error {
@@ -253,32 +253,32 @@ func TestMockReportsUnmetExpectations(t *testing.T) {
 			want:    "others",
 		},
 		"different body": {
-			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 12).Commits() },
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Responds(200, 12).Commits() },
 			handler: responds(200, 13),
 			want:    "body `13`, want the completion of \"evt_1\" from \"stripe\" with status 200 and body `12`",
 		},
 		"different status": {
-			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() },
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Responds(200, 1).Commits() },
 			handler: responds(201, 1),
 			want:    "status 201",
 		},
 		"different header": {
-			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("1")).Commits() },
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().RespondsRaw(202, nil, []byte("1")).Commits() },
 			handler: respondsRaw(map[string][]string{"A": {"1"}}, "1"),
 			want:    "header `{\"A\":[\"1\"]}`",
 		},
 		"different raw bytes": {
-			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().AnswersRaw(202, nil, []byte("{ }")).Commits() },
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().RespondsRaw(202, nil, []byte("{ }")).Commits() },
 			handler: respondsRaw(nil, "{}"),
 			want:    "body `{ }`",
 		},
 		"null instead of no body": {
-			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, nil).Commits() },
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Responds(200, nil).Commits() },
 			handler: responds(200, json.RawMessage("null")),
 			want:    "body `null`",
 		},
 		"missing response": {
-			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Answers(200, 1).Commits() },
+			expect:  func(e Expectations) { e.Claim("stripe", "evt_1").Won().Responds(200, 1).Commits() },
 			handler: nothing,
 			want:    "got COMMIT, want the completion",
 		},

@@ -207,7 +207,7 @@ func TestMockMismatchIsOneLine(t *testing.T) {
 				_, _ = idempotency.DoBatch(db, "shop", []idempotency.Event{{ID: "a"}, {ID: "b"}}, func(*gorm.DB, []idempotency.Event) error { return nil })
 			},
 			"with status 201 and body `8`, want the completion .* with status 201 and body `7`": func(db *gorm.DB, mock *gormtest.Mock) {
-				gormtest.Expect(mock).Claim("shop", "e").Won().Answers(201, 7).Commits()
+				gormtest.Expect(mock).Claim("shop", "e").Won().Responds(201, 7).Commits()
 				_ = doOnce(db, "e", respondWith(201, 8))
 			},
 			`got .INSERT INTO .* with \(f\), want Expect.* with \(e\)`: func(db *gorm.DB, mock *gormtest.Mock) {

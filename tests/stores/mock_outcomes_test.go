@@ -60,7 +60,7 @@ func (d mockDialect) outcomes(mock sqlmock.Sqlmock) []mockOutcome {
 		},
 		{
 			name:    "response",
-			expect:  func(c claim) { c.Won().Answers(201, 7).Commits() },
+			expect:  func(c claim) { c.Won().Responds(201, 7).Commits() },
 			handler: respondWith(201, 7),
 			result:  `201 [] "7" false`,
 			err:     nil,
@@ -69,7 +69,7 @@ func (d mockDialect) outcomes(mock sqlmock.Sqlmock) []mockOutcome {
 			name: "response without chaining",
 			expect: func(c claim) {
 				won := c.Won()
-				won.Answers(204, nil)
+				won.Responds(204, nil)
 				won.Commits()
 			},
 			handler: respondWith(204, nil),
@@ -78,7 +78,7 @@ func (d mockDialect) outcomes(mock sqlmock.Sqlmock) []mockOutcome {
 		},
 		{
 			name:    "raw response",
-			expect:  func(c claim) { c.Won().AnswersRaw(202, header, []byte("\xff")).Commits() },
+			expect:  func(c claim) { c.Won().RespondsRaw(202, header, []byte("\xff")).Commits() },
 			handler: func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, 202, header, []byte("\xff")) },
 			result:  `202 [/o1] "\xff" false`,
 			err:     nil,

@@ -79,7 +79,7 @@ func TestMockWebhook(t *testing.T) {
 		claim := gormtest.Expect(mock).Claim(event.Source, event.EventID)
 		won := claim.Won()
 		d.expectOrder(mock, event.EventID)
-		won.Answers(http.StatusCreated, 7).Commits()
+		won.Responds(http.StatusCreated, 7).Commits()
 		claim.Replayed(http.StatusCreated, 7)
 		claim.Mismatch()
 
@@ -148,7 +148,7 @@ func TestMockFindsWrongHandlers(t *testing.T) {
 					db, mock := gormtest.NewMockWith(t, d.dialector)
 					won := gormtest.Expect(mock).Claim("shop", "e").Won()
 					d.expectOrder(mock, "e")
-					won.Answers(201, 7).Commits()
+					won.Responds(201, 7).Commits()
 					_, _ = idempotency.Do(db, c.source, c.event, nil, func(tx *gorm.DB) (err error) {
 						for _, step := range c.handler {
 							err = errors.Join(err, step(tx))

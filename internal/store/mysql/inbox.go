@@ -180,7 +180,7 @@ func (i inbox) checkPacketLimit(ctx context.Context, e store.Executor, payload s
 		return nil
 	}
 	var limit int
-	if err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&limit) }, "SELECT @@max_allowed_packet"); err != nil {
+	if err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&limit) }, PacketLimitQuery); err != nil {
 		return i.WrapError("read max_allowed_packet", err)
 	}
 	if size > limit {

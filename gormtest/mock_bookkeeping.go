@@ -1,0 +1,106 @@
+package gormtest
+
+import (
+	"context"
+	"database/sql/driver"
+	"io"
+	"regexp"
+	"strings"
+)
+
+// The plugin sends some statements depending on what a handler does, so Expect cannot queue them: the savepoints of a
+// store that joins the transaction, a probe after a failed statement, and queries for the server's settings. A Mock
+// responds to this bookkeeping itself. It first offers each statement to the expectations, so that a test can still spell
+// it out, or make it fail.
+
+// mockTx is the state of a transaction on a Mock.
+type mockTx struct {
+	// savepoint is the statement that sets the savepoint which was last used without an expectation, or "".
+	savepoint string
+
+	// rejection is the first statement that the mock has rejected, or nil.
+	rejection *mismatchError
+
+	// recovered reports that the mock has accepted the plugin's bookkeeping after that. A handler that ignores the
+	// rejection can then commit, and meet every expectation.
+	recovered bool
+}
+
+var (
+	// pluginSavepointPattern includes MySQL's probe, and the two statements that PostgreSQL receives as one.
+	pluginSavepointPattern = regexp.MustCompile(`^((RELEASE |ROLLBACK TO )?SAVEPOINT idempotency_\w+(; |$))+$`)
+
+	// gormSavepointPattern matches the savepoints of a nested Transaction. The plugin often replaces them with its own,
+	// so a test cannot know which to expect.
+	gormSavepointPattern = regexp.MustCompile(`^(ROLLBACK TO )?SAVEPOINT sp(0x[0-9a-f]+|\d+)$`)
+)
+
+// connectionProbe is how the plugin checks that a connection has survived an error.
+const connectionProbe = "SELECT 1"
+
+func isBookkeeping(statement string) bool {
+	isProbe := statement == connectionProbe || statement == sqliteTxProbe
+	return isProbe || pluginSavepointPattern.MatchString(statement) || gormSavepointPattern.MatchString(statement)
+}
+
+// execBookkeeping returns the result of the statement's expectation, or else that of a healthy transaction.
+func (c *mockConn) execBookkeeping(ctx context.Context, statement string) (driver.Result, error) {
+	result, err := c.sqlmockConn.ExecContext(ctx, statement, nil)
+	if !isRejection(err) {
+		return result, err
+	}
+	savepoint, isRollback := strings.CutPrefix(statement, "ROLLBACK TO ")
+	if wantsCommit := isRollback && c.mismatches.awaits("RELEASE "+savepoint); wantsCommit {
+		return nil, c.check(err, statement, nil) // Only this statement shows that a joined call has failed.
+	}
+	if gormSavepointPattern.MatchString(statement) {
+		return driver.RowsAffected(0), nil
+	}
+
+	c.tx.recovered = c.tx.rejection != nil
+	if statement == sqliteTxProbe {
+		return nil, errSQLiteInTransaction
+	}
+	if start := strings.LastIndex(statement, "SAVEPOINT "); start >= 0 {
+		c.tx.savepoint = statement[start:]
+	}
+	return driver.RowsAffected(0), nil
+}
+
+// meetSavepointExpectation lets a joined call start at a savepoint that the mock has already accepted. The plugin reuses
+// the savepoint of a store that has written nothing.
+func (c *mockConn) meetSavepointExpectation(ctx context.Context) {
+	if c.tx != nil && c.tx.savepoint != "" && c.mismatches.awaits(c.tx.savepoint) {
+		_, _ = c.sqlmockConn.ExecContext(ctx, c.tx.savepoint, nil) // If this fails, the expectation is reported as unmet.
+	}
+}
+
+// serverSettings has the result of each query for a setting. The plugin sends them after a locking read, and before a
+// large response or message.
+var serverSettings = map[string]driver.Value{
+	postgresIsolationQuery: "READ COMMITTED",
+	mysqlIsolationQuery:    "READ COMMITTED",
+	mysqlPacketLimitQuery:  int64(64 << 20),
+}
+
+// settingRows is a result with one value.
+type settingRows struct {
+	value driver.Value
+	read  bool
+}
+
+// Columns implements driver.Rows.
+func (*settingRows) Columns() []string { return []string{"setting"} }
+
+// Close implements driver.Rows.
+func (*settingRows) Close() error { return nil }
+
+// Next implements driver.Rows.
+func (r *settingRows) Next(row []driver.Value) error {
+	if r.read {
+		return io.EOF
+	}
+	r.read = true
+	row[0] = r.value
+	return nil
+}
