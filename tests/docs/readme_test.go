@@ -24,6 +24,7 @@ const (
 	documentedAddress = "localhost:8080"
 	lastLineOfRun     = "\treturn http.ListenAndServe("
 	inboxPackage      = "github.com/gorm-idempotency/idempotency/inbox"
+	webhookPackage    = "github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // TestReadmeMainPath in tests/stores runs the quick start's migration commands.
@@ -41,6 +42,10 @@ func TestQuickStart(t *testing.T) {
 			t.Errorf("got the response %q, which the README does not show", response)
 		}
 	}
+	withHeaders := strings.Replace(printed(t, "README.md", "curl "), "curl ", "curl -i ", 1)
+	if response := q.shell(withHeaders); !strings.Contains(response, "Content-Type: application/json") {
+		t.Errorf("the response lacks its stored header:\n%s", response)
+	}
 	q.waitForRows(1, "orders")
 	q.waitForRows(0, "idempotency_keys WHERE source = 'old'")
 	q.runTests()
@@ -51,8 +56,8 @@ func TestGuideExtendsTheQuickStart(t *testing.T) {
 	q := newQuickStart(t)
 	q.addToRun("docs/getting-started.md", "webhook.Stripe")
 	q.addToRun("docs/http-middleware.md", "webhook.IdempotencyKey")
-	q.tests = withImports(t, q.tests, "context", "errors", "fmt", "time", "gorm.io/gorm", inboxPackage)
-	for _, test := range []string{"TestDuplicateIsReplayed", "TestCrashes", "TestReceiptIsRetried"} {
+	q.tests = withImports(t, q.tests, "context", "errors", "fmt", "net/http/httptest", "time", "gorm.io/gorm", inboxPackage, webhookPackage)
+	for _, test := range []string{"TestGitHubWebhook", "TestDuplicateIsReplayed", "TestCrashes", "TestReceiptIsRetried"} {
 		q.tests += printed(t, "docs/testing.md", test)
 	}
 
@@ -82,7 +87,7 @@ func TestInboxPageExtendsTheQuickStart(t *testing.T) {
 	q.program = insertBefore(t, q.program, "r.PathValue", "in, ")
 	q.program = insertBefore(t, q.program, "return idempotency.Respond", printed(t, page, "in.Add"))
 	q.tests = withImports(t, q.tests, inboxPackage)
-	q.tests = insertBefore(t, q.tests, "claim.Answers", printed(t, page, "claim.Add"))
+	q.tests = insertBefore(t, q.tests, "claim.Responds", printed(t, page, "claim.Add"))
 	q.tests = insertBefore(t, q.tests, `"evt_1", []byte`, "in, ")
 
 	q.start()
@@ -91,6 +96,18 @@ func TestInboxPageExtendsTheQuickStart(t *testing.T) {
 	q.shell("idempotency deliver http://" + documentedAddress + "/webhooks/github --sender github")
 	q.waitForRows(0, "idempotency_keys_inbox")
 	q.waitForRows(2, "orders")
+	q.runTests()
+}
+
+func TestQuickStartWithGeneratedValues(t *testing.T) {
+	t.Parallel()
+	q := newQuickStart(t)
+	q.program = withImports(t, q.program, "crypto/rand", inboxPackage)
+	q.program = insertBefore(t, q.program, "Item string", "gorm.Model\n")
+	q.program = insertBefore(t, q.program, "return idempotency.Respond", `in, _ := inbox.New(db.DB, inbox.Config{})
+		_ = in.Add(tx, inbox.Message{Source: "receipt", ID: rand.Text()})
+	`)
+	q.tests = insertBefore(t, q.tests, "claim.Responds", printed(t, "docs/testing.md", "gormtest.AnyID")+"// instead of ")
 	q.runTests()
 }
 
