@@ -531,7 +531,10 @@ func TestEarlierIDWorksWithOptions(t *testing.T) {
 			"WithTxOptions": idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelSerializable}),
 		} {
 			handler := webhook.Handler(db, webhook.GitHub(secret), store, option)
-			deliver(handler, "github", name+"-old", `{"id":"`+name+`-old"}`)
+			_, err := idempotency.Do(db, "github", name+"-old", []byte(`{"id":"`+name+`-old"}`), func(*gorm.DB) error { return nil })
+			if err != nil {
+				t.Fatal(err)
+			}
 			for id, want := range map[string]string{name + "-old": "true", name + "-new": ""} {
 				w := deliver(handler, "github", id, `{"id":"`+id+`"}`, "X-Github-Hook-Id", "42")
 				if replayed := w.Header().Get("Idempotent-Replayed"); w.Code != http.StatusOK || replayed != want {
