@@ -37,19 +37,16 @@ func (e Expectations) name(expected fmt.Stringer, text string, args []driver.Val
 
 // orStatement returns a copy whose expectations also match another text, if the mock uses regular expressions.
 func (e Expectations) orStatement(alternative string) Expectations {
-	e.alternative = alternative
+	e.alternatives += "|" + exactPattern(alternative)
 	return e
 }
 
 // pattern returns a statement in the form that the mock's matcher needs: verbatim, or as an exact regular expression.
 func (e Expectations) pattern(statement string) string {
-	switch {
-	case !usesRegexp(e.mock):
-		return statement
-	case e.alternative != "" && e.alternative != statement:
-		return exactPattern(statement) + "|" + exactPattern(e.alternative)
+	if usesRegexp(e.mock) {
+		return exactPattern(statement) + e.alternatives
 	}
-	return exactPattern(statement)
+	return statement
 }
 
 func exactPattern(statement string) string { return "^" + regexp.QuoteMeta(statement) + "$" }

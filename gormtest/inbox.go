@@ -55,7 +55,12 @@ type ExpectedAdd struct {
 }
 
 // WithOrderingKey returns a copy that expects a message with this ordering key. Otherwise the message must have none.
+//
+// For a generated key, pass [AnyID] both here and to Add. With an exact ID, an empty key means that the message has none.
 func (a ExpectedAdd) WithOrderingKey(key string) ExpectedAdd {
+	if key == AnyID && a.call.eventID == AnyID {
+		key = anyOrderingKey
+	}
 	a.orderingKey = key
 	return a
 }
@@ -100,12 +105,15 @@ type expectedMessage struct {
 // hash, the retention, the header and the body. Those of an ordering key follow, and begin with that key.
 const messageArgCount = 6
 
+// anyOrderingKey stands for a generated key. No real key has a control character.
+const anyOrderingKey = "\x00"
+
 // mockedPosition is the position of every message with an ordering key.
 const mockedPosition int64 = 1
 
 // readPosition expects the query that precedes the INSERT of a message with an ordering key, on PostgreSQL and MySQL.
 func (e Expectations) readPosition(query string, args []any) {
-	expected := driverValues(args)
+	expected := matchArgs(args)
 	expected[2] = matchID(args[2]) // The ID follows the ordering key and the source.
 	e.query(query, expected...).WillReturnRows(sqlmock.NewRows([]string{"position"}).AddRow(mockedPosition))
 }
@@ -117,10 +125,13 @@ func matchID(id any) driver.Value {
 	return id
 }
 
-func driverValues(args []any) []driver.Value {
+func matchArgs(args []any) []driver.Value {
 	values := make([]driver.Value, len(args))
 	for i, arg := range args {
 		values[i] = arg
+		if arg == anyOrderingKey {
+			values[i] = sqlmock.AnyArg()
+		}
 	}
 	return values
 }
@@ -132,7 +143,7 @@ func (e Expectations) insertMessage(statement string, args []any, message expect
 		body = message.body
 	}
 	expected := []driver.Value{matchID(args[0]), args[1], sqlmock.AnyArg(), sqlmock.AnyArg(), sqlmock.AnyArg(), body}
-	e.exec(statement, append(expected, driverValues(args[messageArgCount:])...)...).
+	e.exec(statement, append(expected, matchArgs(args[messageArgCount:])...)...).
 		WillReturnResult(sqlmock.NewResult(0, 1)).
 		WillReturnError(message.err)
 }
@@ -150,12 +161,17 @@ func describeInboxSQL(text string, args []driver.Value) string {
 
 func describeMessageID(id, source driver.Value) string {
 	if id == sqlmock.AnyArg() {
-		return fmt.Sprintf("a message from %q", source)
+		return fmt.Sprintf("%sAnyID from %q", messageName, source)
 	}
-	return fmt.Sprintf("the message %q from %q", id, source)
+	return fmt.Sprintf("%s%q from %q", messageName, id, source)
 }
 
-func describeOrderingKey(key driver.Value) string { return fmt.Sprintf(" (WithOrderingKey(%q))", key) }
+func describeOrderingKey(key driver.Value) string {
+	if key == sqlmock.AnyArg() {
+		return " (WithOrderingKey(AnyID))"
+	}
+	return fmt.Sprintf(" (WithOrderingKey(%q))", key)
+}
 
 // describeMessage describes the INSERT of a message, given its arguments.
 func describeMessage(args []driver.Value) string {

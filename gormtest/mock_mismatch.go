@@ -99,7 +99,7 @@ func (m *mismatches) check(err error, got string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	want, _ := m.next()
-	mismatch := &mismatchError{got: got, want: want, hint: cmp.Or(methodHint(got, want), hintFor(err, want))}
+	mismatch := &mismatchError{got: got, want: want, hint: cmp.Or(methodHint(got, want), messageHint(err, got, want), hintFor(err, got, want))}
 	if position := userCaller(); position != "" {
 		mismatch.position = path.Base(position)
 	}
@@ -128,14 +128,28 @@ func methodHint(got, want string) string {
 	return ""
 }
 
+// messageHint explains why a message differs from one that looks the same. Its SQL depends on whether it is added in a
+// transaction, and SQLite otherwise begins one.
+func messageHint(rejection error, got, want string) string {
+	gotMessage := strings.HasPrefix(got, messageName)
+	wantsMessage := strings.HasPrefix(want, messageName)
+	differsInSQL := gotMessage && wantsMessage && strings.Contains(rejection.Error(), "could not match actual sql")
+	differsInBegin := (gotMessage && want == "BEGIN") || (got == "BEGIN" && wantsMessage)
+	if differsInSQL || differsInBegin {
+		return "check where Add is called: a handler needs claim.Add, and your own transaction needs InTransaction().Add"
+	}
+	return ""
+}
+
 var argumentTypesPattern = regexp.MustCompile(`(?s)expected \[(\S+) - .*does not match actual \[(\S+) - `)
 
 // hintFor explains a rejection for one of the test's own expectations, if the two statements may look the same.
-func hintFor(rejection error, want string) string {
+func hintFor(rejection error, got, want string) string {
 	text := rejection.Error()
 	types := argumentTypesPattern.FindStringSubmatch(text)
+	bothAreOwn := strings.HasPrefix(got, "`") && strings.HasPrefix(want, "Expect")
 	switch {
-	case !strings.HasPrefix(want, "Expect"):
+	case !bothAreOwn:
 		return ""
 	case strings.HasPrefix(text, "call to Query") && strings.HasPrefix(want, "ExpectExec"):
 		return "this statement needs ExpectQuery"
@@ -284,6 +298,7 @@ const (
 	noStatement       = "no further statement"
 	claimName         = "the claim of "
 	lookupName        = "the lookup of "
+	messageName       = "the message "
 	earlierLookupName = "the lookup that WithEarlierID expects"
 	completionName    = "the completion of "
 	failureRecordName = "the record of a failure"

@@ -68,24 +68,47 @@ func TestRawResponse(t *testing.T) {
 
 func TestGeneratedMessage(t *testing.T) {
 	t.Parallel()
-	for _, key := range []string{"", "o1"} {
-		expecting := func(source, id string, body any) func(*mockTest) {
-			return func(m *mockTest) {
-				m.expect.Add(source, id).WithOrderingKey(key).WithBody(body).Succeeds()
-				won := m.claim().Won()
-				won.Add(source, id).WithOrderingKey(key).WithBody(body).Succeeds()
-				won.Commits()
-				if m.add(m.db, rand.Text(), key, "tea "+rand.Text()) == nil {
-					_ = m.deliver(func(tx *gorm.DB) error { return m.add(tx, "größe "+rand.Text(), key, "tea") })
-				}
+	expecting := func(source, id string, body any) func(*mockTest) {
+		return func(m *mockTest) {
+			m.expect.Add(source, id).WithBody(body).Succeeds()
+			won := m.claim().Won()
+			won.Add(source, id).WithOrderingKey("o1").WithBody(body).Succeeds()
+			won.Commits()
+			if m.add(m.db, rand.Text(), "", "tea "+rand.Text()) == nil {
+				_ = m.deliver(func(tx *gorm.DB) error { return m.add(tx, "größe "+rand.Text(), "o1", "tea") })
 			}
 		}
-		passes(t, "any "+key, expecting("receipt", gormtest.AnyID, sqlmock.AnyArg()))
-		passes(t, "matcher "+key, expecting("receipt", gormtest.AnyID, containing("tea")))
-		fails(t, "wrong body "+key, "mocks.containing", expecting("receipt", gormtest.AnyID, containing("milk")))
-		fails(t, "wrong source "+key, `want a message from "email"`, expecting("email", gormtest.AnyID, sqlmock.AnyArg()))
-		fails(t, "wrong ID "+key, `want the message "m"`, expecting("receipt", "m", sqlmock.AnyArg()))
 	}
+	passes(t, "any", expecting("receipt", gormtest.AnyID, sqlmock.AnyArg()))
+	passes(t, "matcher", expecting("receipt", gormtest.AnyID, containing("tea")))
+	fails(t, "wrong body", "mocks.containing", expecting("receipt", gormtest.AnyID, containing("milk")))
+	fails(t, "wrong source", `want the message AnyID from "email"`, expecting("email", gormtest.AnyID, sqlmock.AnyArg()))
+	fails(t, "wrong ID", `want the message "m"`, expecting("receipt", "m", sqlmock.AnyArg()))
+	fails(t, "wrong place", "InTransaction().Add", func(m *mockTest) {
+		m.mock.ExpectBegin()
+		m.expect.Add("receipt", gormtest.AnyID).Succeeds()
+		_ = m.add(m.db.Begin(), "m", "", "")
+	})
+}
+
+func TestGeneratedOrderingKey(t *testing.T) {
+	t.Parallel()
+	adding := func(id, key string) func(*mockTest) {
+		return func(m *mockTest) {
+			m.expect.Add("receipt", gormtest.AnyID).WithOrderingKey(gormtest.AnyID).Succeeds()
+			_ = m.add(m.db, id, key, "")
+		}
+	}
+	for _, id := range []string{"m", "größe"} {
+		for _, key := range []string{"o1", "größe"} {
+			passes(t, id+" "+key, adding(id, key))
+		}
+	}
+	fails(t, "missing key", "WithOrderingKey(AnyID)", adding("m", ""))
+	passes(t, "no key with an exact ID", func(m *mockTest) {
+		m.expect.Add("receipt", "m").WithOrderingKey("").Succeeds()
+		m.requireNoError(m.add(m.db, "m", "", ""))
+	})
 }
 
 func TestLargeContent(t *testing.T) {
