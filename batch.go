@@ -54,7 +54,7 @@ type BatchResult struct {
 func DoBatch(db *gorm.DB, source string, events []Event, fc func(tx *gorm.DB, fresh []Event) error, opts ...Option) ([]BatchResult, error) {
 	b, err := newBatchRequest(db, source, events, fc, opts)
 	if err != nil {
-		reportInnerFailure(db, err)
+		reportInnerError(db, err)
 		return slices.Repeat([]BatchResult{{Err: err}}, len(events)), err
 	}
 	return b.run()
@@ -209,7 +209,7 @@ func (b *batchRequest) report() {
 	recorded := make(map[string]bool)
 	for _, event := range b.batch.Events {
 		key := b.key(event.ID)
-		reportInnerFailure(b.db, event.Result.Err)
+		reportInnerError(b.db, event.Result.Err)
 		r.observe(key, event.Result, event.Progress)
 		if event.Result.Err != nil && !recorded[event.ID] {
 			recorded[event.ID] = true

@@ -57,7 +57,7 @@ import (
 func Do(db *gorm.DB, source, id string, body []byte, fc func(tx *gorm.DB) error, opts ...Option) (*Result, error) {
 	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {
-		reportInnerFailure(db, err)
+		reportInnerError(db, err)
 		return nil, err
 	}
 	if fc == nil {
@@ -80,7 +80,7 @@ func DoValue[T any](db *gorm.DB, source, id string, body []byte, fc func(tx *gor
 	var value, zero T
 	c, err := newEventCall(db, source, id, body, opts)
 	if err != nil {
-		reportInnerFailure(db, err)
+		reportInnerError(db, err)
 		return zero, nil, err
 	}
 	if fc == nil {

@@ -55,23 +55,33 @@ type innerCalls struct {
 	// executed stays set after a rollback to a savepoint, because the skip may have caused that rollback.
 	executed atomic.Bool
 
-	// mu guards failures, which has the errors other than skips that the calls have returned.
+	// mu guards returned, which has the errors of the calls, including their skips.
 	mu       sync.Mutex
-	failures []error
+	returned []error
 }
 
 // failuresIn returns the inner calls' failures that err wraps. They are not the reasons of a skip, although a loop that
 // collects its errors with fmt.Errorf makes them look so.
 func (inner *innerCalls) failuresIn(err error) []error {
+	if inner.hasReturned(err) {
+		return failuresBesideSkip(err)
+	}
+	var failures []error
+	for _, wrapped := range errtree.Wrapped(err) {
+		failures = append(failures, inner.failuresIn(wrapped)...)
+	}
+	return failures
+}
+
+// hasReturned reports whether a call has returned err itself. If err is not comparable, such as a slice of validation
+// errors, any error of its type counts.
+func (inner *innerCalls) hasReturned(err error) bool {
 	inner.mu.Lock()
 	defer inner.mu.Unlock()
-	var found []error
-	for _, failure := range inner.failures {
-		if errtree.Contains(err, failure) {
-			found = append(found, failure)
-		}
+	if reflect.ValueOf(err).Comparable() {
+		return slices.Contains(inner.returned, err)
 	}
-	return found
+	return slices.ContainsFunc(inner.returned, func(other error) bool { return reflect.TypeOf(other) == reflect.TypeOf(err) })
 }
 
 // reportToEnclosingCall records the result of a joined call with the handler that made it, if there is one.
@@ -89,11 +99,13 @@ func (c *call) reportToEnclosingCall(result delivery.Result) {
 	}
 }
 
-// reportInnerFailure records the error of a call on db with the handler that made it, if there is one. It takes a handle
-// because a call with an invalid key never has a scope. It ignores nil and skips.
-func reportInnerFailure(db *gorm.DB, err error) {
-	failures := failuresBesideSkip(err)
-	if len(failures) == 0 || txscope.Idle() || !isOpened(db) {
+// reportInnerError records the error of a call on db with the handler that made it, if there is one. It takes a handle
+// because a call with an invalid key never has a scope.
+func reportInnerError(db *gorm.DB, err error) {
+	if err == nil || txscope.Idle() {
+		return
+	}
+	if _, invalid := pluginOf(db); invalid != nil {
 		return
 	}
 	subtx, _ := txscope.Find(db)
@@ -104,7 +116,7 @@ func reportInnerFailure(db *gorm.DB, err error) {
 	inner := &enclosing.Owner.(*call).inner
 	inner.mu.Lock()
 	defer inner.mu.Unlock()
-	inner.failures = append(inner.failures, failures...)
+	inner.returned = append(inner.returned, err)
 }
 
 // reviewSkip turns a handler's ErrSkip into a failure, if acknowledging the delivery would hide a failure or lose

@@ -116,6 +116,10 @@ func TestSkipAfterAHandledInnerFailureIsAcknowledged(t *testing.T) {
 	fail := func(tx *gorm.DB) error { return viaDo(tx, "fails", func(*gorm.DB) error { return errRollback }) }
 	handlers := map[string]func(*gorm.DB) error{
 		"the failure is the reason": func(tx *gorm.DB) error { return fmt.Errorf("%w: %w", idempotency.ErrSkip, fail(tx)) },
+		"an inner skip whose own reason equals the failure": func(tx *gorm.DB) error {
+			_ = fail(tx)
+			return viaDo(tx, "skip", func(*gorm.DB) error { return fmt.Errorf("%w: %w", idempotency.ErrSkip, errRollback) })
+		},
 		"an inner skip with another reason": func(tx *gorm.DB) error {
 			_ = fail(tx)
 			return fmt.Errorf("%w: %w", stopAtFirstError("skip")(tx), os.ErrExist)

@@ -22,15 +22,6 @@ func Any(err error, match func(error) bool) bool {
 	return slices.ContainsFunc(Wrapped(err), func(wrapped error) bool { return Any(wrapped, match) })
 }
 
-// Contains reports whether err is or wraps target. Unlike errors.Is, it also finds a target that is not comparable, such
-// as a slice of validation errors: any error of the same type then counts.
-func Contains(err, target error) bool {
-	if reflect.ValueOf(target).Comparable() {
-		return errors.Is(err, target)
-	}
-	return Any(err, func(err error) bool { return reflect.TypeOf(err) == reflect.TypeOf(target) })
-}
-
 // Wrapped returns the errors that err wraps directly. Some of them may be nil.
 func Wrapped(err error) []error {
 	switch wrapper := err.(type) { //nolint:errorlint // This function does the unwrapping.
