@@ -39,7 +39,8 @@ func (m conciseMock) ExpectationsWereMet() error { return m.mismatches.unmet() }
 // COMMIT, add [ExpectedHandler.Responds].
 //
 // The mock accepts savepoints without an expectation, and the plugin's checks of the connection and its settings. A store
-// that joins the handler's transaction therefore needs only its own statements, without BEGIN and COMMIT.
+// that joins the handler's transaction therefore needs only its own statements, without BEGIN and COMMIT. The mock does
+// not check that such a store commits, unless you expect its savepoint: mock.ExpectExec("SAVEPOINT").
 //
 // For MySQL or SQLite, use [NewMockWith]. For other settings, create the mock with sqlmock.New and pass it to [Expect].
 func NewMock(t testing.TB) (*gorm.DB, *Mock) {

@@ -15,8 +15,12 @@ import (
 
 // mockTx is the state of a transaction on a Mock.
 type mockTx struct {
-	// savepoint is the statement that sets the savepoint which was last used without an expectation, or "".
+	// savepoint is the latest statement that has set a savepoint, or "".
 	savepoint string
+
+	// expected reports for each such statement whether it met an expectation. A rollback to its savepoint then needs one
+	// too, because nothing else shows that a joined call has failed.
+	expected map[string]bool
 
 	// rejection is the first statement that the mock has rejected, or nil.
 	rejection *mismatchError
@@ -46,32 +50,35 @@ func isBookkeeping(statement string) bool {
 // execBookkeeping returns the result of the statement's expectation, or else that of a healthy transaction.
 func (c *mockConn) execBookkeeping(ctx context.Context, statement string) (driver.Result, error) {
 	result, err := c.sqlmockConn.ExecContext(ctx, statement, nil)
+	if last := lastStatement(statement); strings.HasPrefix(last, "SAVEPOINT ") && last != mysqlTxProbe {
+		c.tx.savepoint = last
+		c.tx.expected[last] = !isRejection(err)
+	}
 	if !isRejection(err) {
 		return result, err
 	}
-	savepoint, isRollback := strings.CutPrefix(statement, "ROLLBACK TO ")
-	if wantsCommit := isRollback && c.mismatches.awaits("RELEASE "+savepoint); wantsCommit {
-		return nil, c.check(err, statement, nil) // Only this statement shows that a joined call has failed.
+	if savepoint, isRollback := strings.CutPrefix(statement, "ROLLBACK TO "); isRollback && c.tx.expected[savepoint] {
+		return nil, c.check(err, statement, nil)
 	}
-	if gormSavepointPattern.MatchString(statement) {
-		return driver.RowsAffected(0), nil
+	if c.tx.rejection != nil && !gormSavepointPattern.MatchString(statement) {
+		c.tx.recovered = true
 	}
-
-	c.tx.recovered = c.tx.rejection != nil
 	if statement == sqliteTxProbe {
 		return nil, errSQLiteInTransaction
 	}
-	if start := strings.LastIndex(statement, "SAVEPOINT "); start >= 0 {
-		c.tx.savepoint = statement[start:]
-	}
 	return driver.RowsAffected(0), nil
+}
+
+func lastStatement(statements string) string {
+	parts := strings.Split(statements, "; ")
+	return parts[len(parts)-1]
 }
 
 // meetSavepointExpectation lets a joined call start at a savepoint that the mock has already accepted. The plugin reuses
 // the savepoint of a store that has written nothing.
 func (c *mockConn) meetSavepointExpectation(ctx context.Context) {
 	if c.tx != nil && c.tx.savepoint != "" && c.mismatches.awaits(c.tx.savepoint) {
-		_, _ = c.sqlmockConn.ExecContext(ctx, c.tx.savepoint, nil) // If this fails, the expectation is reported as unmet.
+		_, _ = c.execBookkeeping(ctx, c.tx.savepoint) // If this fails, the expectation is reported as unmet.
 	}
 }
 

@@ -73,7 +73,7 @@ func (c *mockConn) BeginTx(ctx context.Context, options driver.TxOptions) (drive
 	if _, err := c.sqlmockConn.BeginTx(ctx, options); err != nil {
 		return nil, c.check(err, "BEGIN", nil)
 	}
-	c.tx = &mockTx{}
+	c.tx = &mockTx{expected: make(map[string]bool)}
 	return c, nil
 }
 

@@ -257,9 +257,9 @@ func (f mismatchFilter) LogMode(level logger.LogLevel) logger.Interface {
 }
 
 // Warn implements logger.Interface. It omits the warning about the digest that the mock itself has made up.
-func (f mismatchFilter) Warn(ctx context.Context, format string, args ...any) {
+func (f mismatchFilter) Warn(ctx context.Context, message string, args ...any) {
 	if !slices.Contains(args, any(uncheckedScheme)) {
-		f.Interface.Warn(ctx, format, args...)
+		f.Interface.Warn(ctx, message, args...)
 	}
 }
 

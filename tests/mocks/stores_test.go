@@ -156,6 +156,17 @@ func TestBookkeepingCanStillBeExpected(t *testing.T) {
 		m.mock.ExpectRollback()
 		m.requireError(m.deliver(func(*gorm.DB) error { return write(m.db) }), errMocked)
 	})
+	fails(t, "store without Commit", "got `ROLLBACK TO", func(m *mockTest) {
+		won := m.claim().Won()
+		m.mock.ExpectExec("SAVEPOINT").WillReturnResult(sqlmock.NewResult(0, 0))
+		m.expectWrite()
+		won.Commits()
+		_ = m.deliver(func(*gorm.DB) error {
+			tx := m.db.Begin()
+			defer tx.Rollback()
+			return write(tx)
+		})
+	})
 	fails(t, "missing savepoint", "want ExpectExec(`SAVEPOINT", func(m *mockTest) {
 		won := m.claim().Won()
 		m.mock.ExpectExec("SAVEPOINT idempotency_1").WillReturnResult(sqlmock.NewResult(0, 0))

@@ -247,7 +247,7 @@ func newOracle(t *testing.T, dialector gorm.Dialector) oracle {
 	requireSuccess(t, err)
 	pool, err := db.DB()
 	requireSuccess(t, err)
-	t.Cleanup(func() { pool.Close() })
+	t.Cleanup(func() { _ = pool.Close() })
 	requireSuccess(t, db.AutoMigrate(&note{}, &draft{}))
 	return oracle{t: t, db: db}
 }
