@@ -65,6 +65,8 @@ type Sender struct {
 	//
 	// Events with different payloads may share an earlier ID. EarlierID adds a lookup to each new event, so set it to
 	// nil once its keys have expired.
+	//
+	// The function of idempotency.WithBefore precedes that lookup, so it also runs for an event that has only its earlier key.
 	EarlierID func(header http.Header, body []byte) (string, error)
 
 	// ResendHorizon is how long an event can be resent manually, or by a provider feature that is off by default. A
