@@ -79,7 +79,7 @@ func (c *mockConn) BeginTx(ctx context.Context, options driver.TxOptions) (drive
 
 // Commit implements driver.Tx.
 func (c *mockConn) Commit() error {
-	if c.tx.recovered {
+	if c.tx != nil && c.tx.recovered {
 		c.mismatches.markIgnored(c.tx.rejection)
 	}
 	c.tx = nil

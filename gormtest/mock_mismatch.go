@@ -99,7 +99,8 @@ func (m *mismatches) check(err error, got string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	want, _ := m.next()
-	mismatch := &mismatchError{got: got, want: want, hint: cmp.Or(methodHint(got, want), messageHint(err, got, want), hintFor(err, got, want))}
+	hint := cmp.Or(methodHint(got, want), messageHint(err, got, want), hintFor(err, got, want))
+	mismatch := &mismatchError{got: got, want: want, hint: hint}
 	if position := userCaller(); position != "" {
 		mismatch.position = path.Base(position)
 	}

@@ -221,3 +221,23 @@ func TestBookkeepingHidesNoMistake(t *testing.T) {
 		})
 	})
 }
+
+// go-sqlmock allows this, although a server would not.
+func TestOverlappingTransactionsOnOneConnection(t *testing.T) {
+	t.Parallel()
+	passes(t, "both commit", func(m *mockTest) {
+		m.mock.ExpectBegin()
+		m.mock.ExpectBegin()
+		m.mock.ExpectCommit()
+		m.mock.ExpectCommit()
+		pool, err := m.db.DB()
+		m.requireNoError(err)
+		conn, err := pool.Conn(m.Context())
+		m.requireNoError(err)
+		outer, err := conn.BeginTx(m.Context(), nil)
+		m.requireNoError(err)
+		inner, err := conn.BeginTx(m.Context(), nil)
+		m.requireNoError(err)
+		m.requireNoError(errors.Join(inner.Commit(), outer.Commit(), conn.Close()))
+	})
+}
