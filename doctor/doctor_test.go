@@ -37,7 +37,7 @@ func TestInspect(t *testing.T) {
 	}
 	const brin = "idx_idempotency_keys_claimed_at"
 	const incomplete = "idx_idempotency_keys_incomplete"
-	const createBrin = "CREATE INDEX CONCURRENTLY " + brin + " ON public.idempotency_keys USING brin (claimed_at) WITH (autosummarize = on)"
+	const createBrin = "CREATE INDEX CONCURRENTLY " + brin + " ON public.idempotency_keys USING brin (claimed_at) WITH (autosummarize = true)"
 	const oddTimes = `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
 		SELECT 'x', at, '', at::timestamptz, now() FROM unnest(ARRAY['infinity', '294276-12-31 23:59:59', '2999-01-01']) AS at;`
 	partitioned := `DROP TABLE idempotency_keys;

@@ -22,10 +22,15 @@ SELECT concat_ws(' ', c.relname, c.relkind, c.reloptions, pg_get_expr(c.relpartb
        CASE WHEN c.relkind IN ('i', 'I') THEN pg_get_indexdef(c.oid) END)
 FROM pg_class c WHERE c.relnamespace = 'app'::regnamespace AND c.relname !~ 'goose' ORDER BY c.relname`
 
-// comparableSchema hides the one intended difference: exported files name the partitions' indexes on expires_at.
+// comparableSchema hides the intended differences: goose files name the partitions' indexes on expires_at, and spell one
+// option differently.
 func comparableSchema(t *testing.T, pool *sql.DB) string {
 	t.Helper()
-	return strings.ReplaceAll(queryLines(t, pool, schemaQuery), "_expires_at_claimed_at_idx", "_expires")
+	return strings.NewReplacer(
+		"_expires_at_claimed_at_idx", "_expires",
+		"autosummarize=on", "autosummarize=true",
+		"autosummarize='on'", "autosummarize='true'",
+	).Replace(queryLines(t, pool, schemaQuery))
 }
 
 // gooseProvider runs a directory of files as the goose CLI does.

@@ -84,7 +84,7 @@ func (t *target) mustLoad(file string) migration {
 	m.concurrent = strings.HasPrefix(m.text, "-- +goose NO TRANSACTION\n")
 	if !m.concurrent {
 		up, down, _ := strings.Cut(m.text, downAnnotation)
-		m.up = stripAnnotations(up)
+		m.up = respellForAtlas(stripAnnotations(up))
 		m.down = stripAnnotations(down)
 	}
 	return m
@@ -135,3 +135,9 @@ func (t *target) isConcurrent(version int64) bool {
 }
 
 func stripAnnotations(text string) string { return annotationPattern.ReplaceAllLiteralString(text, "") }
+
+// respellForAtlas rewrites an option of migration 1, whose file is released and cannot change. PostgreSQL stores the value
+// as it is written, and Atlas cannot read a schema that has "on".
+func respellForAtlas(text string) string {
+	return strings.ReplaceAll(text, "autosummarize = on", "autosummarize = true")
+}

@@ -18,7 +18,7 @@ CREATE TABLE idempotency_keys (
 
 -- Finds the events of a time range, for the CLI and the web UI.
 CREATE INDEX idx_idempotency_keys_claimed_at
-  ON idempotency_keys USING BRIN (claimed_at) WITH (autosummarize = on);
+  ON idempotency_keys USING BRIN (claimed_at) WITH (autosummarize = true);
 
 -- Finds keys that were claimed but never completed, for monitoring. It is normally empty.
 CREATE INDEX idx_idempotency_keys_incomplete ON idempotency_keys (claimed_at) WHERE completed_at IS NULL;

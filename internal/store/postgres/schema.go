@@ -357,7 +357,7 @@ func (index uniqueIndex) problem() string {
 const missingIndexesQuery = `
 WITH RECURSIVE ` + relationsCTE + `,
 wanted (name, method, first, condition, definition) AS (VALUES
-  ('_claimed_at', 'brin', 'claimed_at', NULL, 'USING brin (claimed_at) WITH (autosummarize = on)'),
+  ('_claimed_at', 'brin', 'claimed_at', NULL, 'USING brin (claimed_at) WITH (autosummarize = true)'),
   ('_expires_at', 'btree', 'expires_at', NULL, '(expires_at, claimed_at)'),
   ('_incomplete', 'btree', 'claimed_at', '(completed_at IS NULL)', '(claimed_at) WHERE completed_at IS NULL')
 ),
