@@ -17,7 +17,6 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	dialect.Querier
 
 	guardWriter
-	orderingMigrator
 
 	// catalog returns the checks of the failures table and the inbox table.
 	catalog() store.Catalog
@@ -40,9 +39,11 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// createVersionTableSQL returns statements that create the version table, with the version 0 that goose expects.
 	createVersionTableSQL() string
 
-	// adoptTableSQL returns statements that record the first migration if running it on the existing key table would
-	// block deliveries, or "" if it never does.
-	adoptTableSQL() string
+	// recordVersionSQL returns a statement that records a version as applied, unless it is recorded.
+	recordVersionSQL(version int64) string
+
+	// resultCondition returns a SQL condition that is true if running a migration would add nothing.
+	resultCondition(version int64) string
 
 	// script returns the result of [SQL], which includes inboxScript.
 	script(inboxScript string) string
@@ -50,8 +51,12 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// applyIfPendingSQL returns SQL that applies and records a migration, and is harmless if that is already applied.
 	applyIfPendingSQL(m migration) string
 
-	// splitScript splits a script into the parts that the driver can send in one call.
-	splitScript(script string) []string
+	// execScript runs the statements of a script.
+	execScript(ctx context.Context, q store.Querier, script string) error
+
+	// applyWithTimeout is the applyFunc for an optional migration. It limits the wait for locks even if ctx has no
+	// deadline. After a failure the application starts, so its connection must be as it was, or closed.
+	applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error
 
 	// resolveSchema qualifies the target's tables with their schema, if the database has a search path.
 	resolveSchema(ctx context.Context, db *sql.DB) error
@@ -76,20 +81,17 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// inboxPlacementWarning returns a warning if the inbox table and the key table may not commit together, or "".
 	inboxPlacementWarning(ctx context.Context, db *sql.DB) (string, error)
 
-	// buildIndexes creates the indexes that the migrations skip on a large table. It reports whether all indexes exist.
-	buildIndexes(ctx context.Context, db *sql.DB) (complete bool)
+	// buildIndexes does the work of a concurrent migration. It only reads if the indexes exist.
+	buildIndexes(ctx context.Context, db *sql.DB, m migration) error
 
 	// isTriggerWarning reports whether an error of checkSchema is only about triggers, which may be harmless.
 	isTriggerWarning(err error) bool
 
-	// isOptional reports whether deliveries and sweeps work without a migration.
-	isOptional(version int64) bool
-
 	// isPermissionDenied reports whether a statement failed because the role lacks a privilege.
 	isPermissionDenied(err error) bool
 
-	// isLockTimeout reports whether a statement gave up waiting for a table.
-	isLockTimeout(err error) bool
+	// isTimeout reports whether the database ended a statement because it waited or ran for too long.
+	isTimeout(err error) bool
 }
 
 // guardWriter writes the SQL that checks a schema before a migration. Names are literals and not parameters, because
@@ -108,18 +110,6 @@ type guardWriter interface {
 	// inboxLocationGuard returns statements that fail if a new inbox table would not be in the schema of the key table,
 	// or "" if it always is.
 	inboxLocationGuard() string
-}
-
-// orderingMigrator applies the inbox's migrations for ordering keys: see inbox_ordering.go.
-type orderingMigrator interface {
-	// addOrderingColumns applies migration 1002. It succeeds if the columns exist.
-	addOrderingColumns(ctx context.Context, tx *sql.Tx, m migration) error
-
-	// buildOrderingIndexes is buildIndexes for the inbox.
-	buildOrderingIndexes(ctx context.Context, db *sql.DB) (complete bool)
-
-	// orderingSQL returns the part of [SQL] for one of these migrations.
-	orderingSQL(m migration) string
 }
 
 // defaultDialect applies without [WithDialect].

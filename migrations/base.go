@@ -56,7 +56,6 @@ func (b baseBackend) insertVersionSQL(values string) string {
 	return fmt.Sprintf("%s INTO %s (version_id, is_applied) VALUES (%s)", b.insertIgnore, b.quoteTable(b.versionTable), values)
 }
 
-// recordVersionSQL returns a statement that records a version as applied.
 func (b baseBackend) recordVersionSQL(version int64) string {
 	return b.insertVersionSQL(fmt.Sprintf("%d, true", version)) + ";\n"
 }
@@ -77,8 +76,30 @@ func (b baseBackend) applyIfPendingSQL(m migration) string {
 	return m.up + b.recordVersionSQL(m.version)
 }
 
-func (baseBackend) splitScript(script string) []string {
-	return strings.Split(strings.TrimSpace(script), ";\n")
+func (baseBackend) execScript(ctx context.Context, q store.Querier, script string) error {
+	for statement := range strings.SplitSeq(strings.TrimSpace(script), ";\n") {
+		if statement == "" {
+			continue
+		}
+		if _, err := q.ExecContext(ctx, statement); err != nil && !isSQLiteDuplicateColumn(err) {
+			return err
+		}
+	}
+	return nil
+}
+
+// applyOnConn applies a migration, and runs cleanupSQL on the same connection if that fails.
+func (b baseBackend) applyOnConn(ctx context.Context, conn *sql.Conn, m migration, cleanupSQL string) error {
+	uncancelled := context.WithoutCancel(ctx) // Otherwise database/sql would roll back concurrently with the cleanup.
+	tx, err := conn.BeginTx(uncancelled, nil)
+	if err != nil {
+		return err
+	}
+	err = b.commitMigration(ctx, tx, m)
+	if err != nil {
+		_, _ = conn.ExecContext(uncancelled, cleanupSQL) // It fails if there is nothing to clean up.
+	}
+	return err
 }
 
 func (b baseBackend) quoteIdent(name string) string { return b.store.QuoteIdent(name) }
@@ -110,11 +131,8 @@ func (b baseBackend) warnings(ctx context.Context, db *sql.DB) ([]string, error)
 	return append(warnings, failuresWarnings...), err
 }
 
-// isOptional is true for migration 2, which only creates the failures table.
-func (baseBackend) isOptional(version int64) bool { return version == 2 }
-
-// buildIndexes has nothing to do, because the indexes are created with the table.
-func (baseBackend) buildIndexes(context.Context, *sql.DB) (complete bool) { return true }
+// buildIndexes has nothing to do, because only PostgreSQL has concurrent migrations.
+func (baseBackend) buildIndexes(context.Context, *sql.DB, migration) error { return nil }
 
 // Without a search path, a table's name has only one meaning.
 
@@ -126,6 +144,5 @@ func (baseBackend) locationWarning(context.Context, *sql.DB) (string, error) { r
 func (baseBackend) inboxPlacementWarning(context.Context, *sql.DB) (string, error) { return "", nil }
 
 func (baseBackend) applyPartitions(text string) string { return text }
-func (baseBackend) adoptTableSQL() string              { return "" }
 func (baseBackend) checkLayout() error                 { return nil }
 func (baseBackend) isTriggerWarning(error) bool        { return false }

@@ -96,7 +96,7 @@ func TestKilledProcessReleasesTheMigrationLock(t *testing.T) {
 		t.Skip("this server does not support client_connection_check_interval")
 	}
 	noError(t, migrations.Up(t.Context(), pool))
-	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id = 2")
+	exec(t, pool, "DROP TABLE idempotency_keys_failures", "DELETE FROM idempotency_goose_version WHERE version_id = 2")
 	handler, err := pool.Begin()
 	noError(t, err)
 	defer handler.Rollback()

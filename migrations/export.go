@@ -150,7 +150,7 @@ func (t *target) exportedMigrations() []migration {
 	list := t.migrations()
 	for i, m := range list {
 		switch {
-		case m.version == 1:
+		case m.version == keysVersion:
 			list[i].text = withGuard(m.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.conflictGuard())
 		case m.concurrent && t.repartitioned:
 			list[i].text = t.render(indexCheckMigration)

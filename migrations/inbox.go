@@ -1,7 +1,6 @@
 package migrations
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"embed"
@@ -62,56 +61,45 @@ func upInbox(ctx context.Context, db *sql.DB, o options) error {
 		return err
 	}
 
-	// The checks resolve the name as the application does, whereas apply qualifies it with the schema of the key table.
+	// The checks resolve the name as the application does, whereas the migrations use the schema of the key table.
 	inbox := keys.inbox()
 	if err := inbox.checkNameConflict(ctx, db); err != nil {
 		return err
 	}
-	applyErr := keys.inbox().apply(ctx, db, o)
-	if applyErr != nil && !isOrderingFailure(applyErr) {
-		return applyErr
+	qualified := keys.inbox()
+	if err := qualified.backend.inspect(ctx, db); err != nil {
+		return err
 	}
-	problems, err := inbox.problems(ctx, db)
+	if err := qualified.applyRequired(ctx, db, o); err != nil {
+		return err
+	}
+	if err := inbox.checkMigrated(ctx, db); err != nil {
+		return err
+	}
+	if err := qualified.applyOptional(ctx, db, o); err != nil {
+		return err
+	}
+	if errors.Is(ctx.Err(), context.Canceled) { // A pipeline that is interrupted here must not pass.
+		return ctx.Err()
+	}
+	return nil
+}
+
+// checkMigrated checks the table after its required migrations have been applied.
+func (t inboxTarget) checkMigrated(ctx context.Context, db *sql.DB) error {
+	problems, err := t.problems(ctx, db)
 	if err != nil {
-		return cmp.Or(applyErr, err)
+		return err
 	}
 	if slices.Contains(problems, store.InboxMissingProblem) {
 		return schemaError(fmt.Sprintf("the inbox's migration is recorded as applied in %[1]s, but table %[2]s is missing or "+
-			"inaccessible; if it was dropped, drop %[1]s too and rerun the migrations", inbox.versionTable, inbox.name()))
+			"inaccessible; if it was dropped, drop %[1]s too and rerun the migrations", t.versionTable, t.name()))
 	}
-	if applyErr != nil {
-		if canWait := keys.backend.isPermissionDenied(applyErr) || keys.backend.isLockTimeout(applyErr); !canWait {
-			return applyErr
-		}
-		o.warn(ctx, "the inbox works, but may reject messages with ordering keys until you migrate again: "+applyErr.Error())
-	}
-	problems = slices.DeleteFunc(problems, isTriggerProblem)
-	return inbox.problemsError(problems)
+	return t.problemsError(slices.DeleteFunc(problems, isTriggerProblem))
 }
 
 // name returns the name of the inbox table.
 func (t inboxTarget) name() store.Table { return t.table.Inbox() }
-
-// apply applies the pending migrations.
-func (t inboxTarget) apply(ctx context.Context, db *sql.DB, o options) error {
-	if err := t.backend.inspect(ctx, db); err != nil {
-		return err
-	}
-	if err := t.ensureVersionTable(ctx, db, ""); err != nil {
-		return err
-	}
-	provider, err := t.newProvider(db)
-	if err != nil {
-		return err
-	}
-	applied, err := t.applyTransactional(ctx, provider)
-	o.notify(t.migrations(), applied...)
-	if err == nil && t.backend.buildOrderingIndexes(ctx, db) {
-		recorded, _ := provider.Up(ctx) // As for the indexes of the keys, this only records that they exist.
-		o.notify(t.migrations(), recorded...)
-	}
-	return err
-}
 
 // inboxNotEmptyMessage is the message with which the Down section of the first migration fails.
 const inboxNotEmptyMessage = "the inbox has pending messages or dead letters: " +
@@ -140,12 +128,12 @@ func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) (rolledBac
 	if len(anyRow) > 0 {
 		return false, errNotEmpty
 	}
-	provider, err := t.newProvider(db)
+	provider, err := t.newRollbackProvider(db)
 	if err != nil {
 		return false, err
 	}
 	results, err := provider.DownTo(ctx, 0)
-	o.notify(t.migrations(), results...)
+	o.notifyRolledBack(t.migrations(), results...)
 	if err != nil && strings.Contains(err.Error(), inboxNotEmptyMessage) { // The rest of the text is about the guard's SQL.
 		return false, errNotEmpty
 	}
@@ -166,10 +154,8 @@ func (t inboxTarget) checkAbsent(ctx context.Context, db *sql.DB) error {
 // script returns the inbox's part of [SQL].
 func (t inboxTarget) script() string {
 	parts := []string{stripAnnotations(t.backend.inboxLocationGuard() + t.conflictGuard()), t.backend.createVersionTableSQL()}
-	list := t.migrations()
-	parts = append(parts, t.backend.applyIfPendingSQL(list[0]))
-	for _, m := range list[1:] {
-		parts = append(parts, t.backend.orderingSQL(m))
+	for _, m := range t.migrations() {
+		parts = append(parts, t.backend.applyIfPendingSQL(m))
 	}
 	return strings.Join(parts, "")
 }

@@ -18,17 +18,25 @@ import (
 // AutoMigrate created, or that a later version of the library migrated. Unlike [Validate], it also accepts triggers,
 // which may be harmless.
 //
-// Deliveries continue while a table in use is migrated. On a large table, the new index is built last, outside a
-// transaction, which takes about a minute for ten million keys. If that step fails, or ctx ends during it, Up still
-// succeeds and the next Up retries it.
+// Deliveries continue while a table in use is migrated. A migration whose result already exists, whichever tool applied
+// it, is only recorded.
 //
-// Up logs a warning (see [WithLogger]) and succeeds in three cases. On PostgreSQL, the search path may select a table that
-// other tenants share: see [WithSchemaPerTenant]. On MySQL, the role may lack the privilege to create the failures table,
-// which is optional. With [WithInbox], the columns that only ordering keys need are left to a later Up if the role may not
-// add them, or another transaction keeps the inbox table for 15 seconds.
+// Two kinds of step are optional. If one does not finish, Up logs the cause (see [WithLogger]) and succeeds, and the next
+// Up retries it:
 //
-// Several processes may call Up concurrently. It waits for the others for as long as ctx and the role's lock_timeout
-// and statement_timeout allow.
+//   - On PostgreSQL, the index of a large table is built last, outside a transaction. That takes about a minute for ten
+//     million keys, and waits for any backup or long query in the database.
+//   - With [WithInbox], the columns that only ordering keys need are omitted if the role may not add them, a timeout
+//     expires, or another transaction keeps the inbox table for about 15 seconds.
+//
+// At startup, give ctx a deadline. An optional step ends five seconds before it, or after half of the remaining time if
+// that is later. Any step that takes five seconds is logged.
+//
+// Up also logs a warning and succeeds if PostgreSQL's search path may select a table that other tenants share (see
+// [WithSchemaPerTenant]), or if the role may not create MySQL's failures table, which deliveries do not need.
+//
+// Several processes may call Up concurrently. For a required migration, it waits for the others for as long as ctx and
+// the role's lock_timeout and statement_timeout allow. One process builds the indexes, and the others do not wait for it.
 //
 // If a migration fails, it is rolled back, earlier ones stay applied, and the next Up resumes with it. MySQL cannot roll
 // back CREATE TABLE, so the next Up may find that table and adopt it. If ctx has ended, the error wraps ctx.Err(). An
@@ -52,17 +60,9 @@ func up(ctx context.Context, db *sql.DB, o options) error {
 	if err := t.backend.checkLayout(); err != nil {
 		return err
 	}
-	if err := t.ensureVersionTable(ctx, db, t.backend.adoptTableSQL()); err != nil {
-		return err
-	}
-	provider, err := t.newProvider(db)
-	if err != nil {
-		return err
-	}
 
-	applied, err := t.applyTransactional(ctx, provider)
-	o.notify(t.migrations(), applied...) // Migrations before a failed one stay applied.
-	if t.isOptionalAndDenied(err) {
+	err = t.applyRequired(ctx, db, o)
+	if t.isFailuresTableDenied(err) {
 		if err := t.continueWithout(ctx, db, o, err); err != nil {
 			return err
 		}
@@ -81,36 +81,21 @@ func up(ctx context.Context, db *sql.DB, o options) error {
 	if location != "" {
 		o.warn(ctx, location)
 	}
-	if err := upInbox(ctx, db, o); err != nil { // It precedes the index build, which may use up ctx.
+	if err := upInbox(ctx, db, o); err != nil {
 		return err
 	}
-
-	if t.backend.buildIndexes(ctx, db) {
-		// This only records that the indexes exist. A role that may not write the record must still be able to start.
-		recorded, _ := provider.Up(ctx)
-		o.notify(t.migrations(), recorded...)
-	}
-	return nil
+	return t.applyOptional(ctx, db, o)
 }
 
-// applyTransactional applies the pending migrations up to the newest one that runs in a transaction. If one fails, it
-// returns those before it together with the error.
-func (t *target) applyTransactional(ctx context.Context, provider *goose.Provider) ([]*goose.MigrationResult, error) {
-	applied, err := provider.UpTo(ctx, t.lastTransactionalVersion())
-	var partial *goose.PartialError
-	if errors.As(err, &partial) {
-		return partial.Applied, &migrationError{version: partial.Failed.Source.Version, cause: t.withPrivilegeHint(partial.Err)}
-	}
-	return applied, err
-}
-
-// isOptionalAndDenied reports whether err means that the role may not apply a migration that the library works without.
-func (t *target) isOptionalAndDenied(err error) bool {
+// isFailuresTableDenied reports whether err means that the role may not create the failures table. On PostgreSQL, that
+// migration also adds a column that sweeps need.
+func (t *target) isFailuresTableDenied(err error) bool {
 	var failed *migrationError
-	return errors.As(err, &failed) && t.backend.isOptional(failed.version) && t.backend.isPermissionDenied(failed.cause)
+	isFailuresTable := errors.As(err, &failed) && failed.version == failuresVersion && t.dialect != "postgres"
+	return isFailuresTable && t.backend.isPermissionDenied(err)
 }
 
-// continueWithout lets a service start although an optional migration has failed with cause, if the table is usable.
+// continueWithout lets a service start without the failures table, if the key table is usable.
 func (t *target) continueWithout(ctx context.Context, db *sql.DB, o options, cause error) error {
 	if err := t.backend.checkSchema(ctx, db); err != nil {
 		return errors.Join(cause, err)
@@ -167,14 +152,14 @@ func Down(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 
 // rollBack rolls back the newest migration in the version table, which must exist.
 func (t *target) rollBack(ctx context.Context, db *sql.DB, o options) error {
-	provider, err := t.newProvider(db)
+	provider, err := t.newRollbackProvider(db)
 	if err != nil {
 		return err
 	}
 
 	result, err := provider.Down(ctx)
 	if err == nil && t.isConcurrent(result.Source.Version) {
-		o.notify(t.migrations(), result)
+		o.notifyRolledBack(t.migrations(), result)
 		result, err = provider.Down(ctx)
 	}
 	switch {
@@ -183,7 +168,7 @@ func (t *target) rollBack(ctx context.Context, db *sql.DB, o options) error {
 	case err != nil:
 		return t.explainFailedRollback(err)
 	}
-	o.notify(t.migrations(), result)
+	o.notifyRolledBack(t.migrations(), result)
 	return nil
 }
 

@@ -144,6 +144,6 @@ func TestUpWithReadOnlyRole(t *testing.T) {
 	assertErrorContains(t, migrations.Down(t.Context(), reader), "idempotency: migrate down: ", "must be owner", "as a role that owns the table")
 	noError(t, migrations.Validate(t.Context(), reader))
 
-	exec(t, owner, "DELETE FROM idempotency_goose_version WHERE version_id = 2")
+	exec(t, owner, "DROP TABLE idempotency_keys_failures", "DELETE FROM idempotency_goose_version WHERE version_id = 2")
 	assertErrorContains(t, migrations.Up(t.Context(), reader), "migration 2 failed and was not applied", "permission denied for schema", "as a role that owns the table")
 }

@@ -1,8 +1,11 @@
 package migrations
 
 import (
+	"context"
+	"database/sql"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
@@ -36,7 +39,38 @@ func (mysqlBackend) isPermissionDenied(err error) bool {
 	return strings.Contains(fmt.Sprint(err), "Error 1142") // ER_TABLEACCESS_DENIED_ERROR
 }
 
-func (mysqlBackend) isLockTimeout(err error) bool { return mysql.Dialect{}.IsLockTimeout(err) }
+func (mysqlBackend) isTimeout(err error) bool {
+	return mysql.Dialect{}.IsLockTimeout(err) || strings.Contains(err.Error(), "Error 1969") // MariaDB's ER_STATEMENT_TIMEOUT
+}
+
+// applyWithTimeout repeats the migration for about 15 seconds if it gives up on an open transaction, or a concurrent run
+// is first. Concurrent runs wait side by side.
+func (b mysqlBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error {
+	const (
+		attempts        = 6
+		pause           = 2 * time.Second // Deliveries catch up meanwhile.
+		restoreLockWait = "SET SESSION lock_wait_timeout = @idempotency_lock_wait, @idempotency_lock_wait = NULL"
+	)
+	conn, err := db.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	for attempt := 1; ; attempt++ {
+		err := b.applyOnConn(ctx, conn, m, restoreLockWait)
+		if err == nil || !isMySQLAlterConflict(err) || attempt == attempts {
+			return err
+		}
+		if !b.isTimeout(err) {
+			continue // Nothing is blocked, and a pause could use up the deadline.
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}
 
 func (mysqlBackend) dialectGuard() string {
 	return "DO " + wrongDialectLiteral("MySQL") + ";\n"

@@ -106,9 +106,9 @@ type Change struct {
 	Took time.Duration
 }
 
-// WithObserve sets a function that is called for each migration that [Up] applies or [Down] rolls back. It is called
-// after the commit, in order, and in the calling goroutine. If a migration fails, fn is still called for those before
-// it. fn may be nil.
+// WithObserve sets a function that is called for each migration that [Up] records as applied, or [Down] rolls back.
+// It is called after the commit, in order, and in the calling goroutine. If a migration fails, fn is still called for
+// those before it. fn may be nil.
 func WithObserve(fn func(Change)) Option {
 	return func(o *options) { o.observe = fn }
 }
@@ -123,15 +123,24 @@ func (o options) warn(ctx context.Context, warning string) {
 	cmp.Or(o.logger, slog.Default()).WarnContext(ctx, "idempotency: migrate up: "+warning)
 }
 
-// notify calls the function of [WithObserve] for each result.
-func (o options) notify(migrations []migration, results ...*goose.MigrationResult) {
-	if o.observe == nil {
-		return
+// inform logs an event of [Up] that normally needs no action.
+func (o options) inform(ctx context.Context, message string) {
+	cmp.Or(o.logger, slog.Default()).InfoContext(ctx, "idempotency: migrate up: "+message)
+}
+
+// notify calls the function of [WithObserve].
+func (o options) notify(m migration, took time.Duration) {
+	if o.observe != nil {
+		o.observe(Change{Version: m.version, Name: m.name, Took: took})
 	}
+}
+
+// notifyRolledBack calls notify for each of goose's results.
+func (o options) notifyRolledBack(migrations []migration, results ...*goose.MigrationResult) {
 	for _, result := range results {
 		for _, m := range migrations {
 			if m.version == result.Source.Version {
-				o.observe(Change{Version: m.version, Name: m.name, Took: result.Duration})
+				o.notify(m, result.Duration)
 			}
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
@@ -32,8 +33,7 @@ func (*postgresBackend) sourceDir() string             { return "." }
 func (*postgresBackend) markerSuffix() string { return "" }
 
 // lockSQL begins every transaction that changes the schema. A second process waits in the server until the first has
-// committed, and then has nothing to do: every migration uses IF NOT EXISTS or an equivalent, and a version is inserted
-// only if it is missing.
+// committed, and then has nothing to do: it finds the migration's result, and inserts only a missing version.
 //
 //   - A transaction-level lock, unlike goose's session locker, also works behind PgBouncer in transaction mode, where
 //     the unlock may reach another server connection. goose's table locker needs a second connection, and the lease of
@@ -56,46 +56,48 @@ SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);
 }
 
 func (b *postgresBackend) script(inboxScript string) string {
-	parts := []string{"BEGIN;\n", b.missingSchemaGuardSQL(), b.createVersionTableSQL(), b.adoptTableSQL(), stripAnnotations(b.conflictGuard())}
+	parts := []string{"BEGIN;\n", b.missingSchemaGuardSQL(), b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
 	for _, m := range b.migrations() {
-		if m.version == 1 {
+		if m.version == keysVersion {
 			m.up = b.hiddenKeysWarningSQL() + m.up
 		}
-		if m.concurrent {
-			parts = append(parts, b.recordIfIndexedSQL(m.version))
-		} else {
-			parts = append(parts, b.applyIfPendingSQL(m))
-		}
+		parts = append(parts, b.applyIfPendingSQL(m))
 	}
 	return strings.Join(parts, "") + inboxScript + b.sharedTableWarningSQL() + "COMMIT;\n"
 }
 
-// applyIfPendingSQL returns SQL that applies and records a migration unless it is already recorded. IF NOT EXISTS is not
-// enough, because CREATE INDEX blocks deliveries even if the index exists.
+// applyIfPendingSQL is commitMigration as SQL. It cannot run a concurrent migration, and records one if its result exists.
 func (b *postgresBackend) applyIfPendingSQL(m migration) string {
-	return fmt.Sprintf("DO $version$ BEGIN IF NOT EXISTS (SELECT 1 FROM %s WHERE version_id = %d) THEN\n%s%sEND IF; END $version$;\n",
-		b.versionTable.Quoted(), m.version, m.up, b.recordVersionSQL(m.version))
+	const format = "DO $version$ BEGIN IF %s THEN\n%sEND IF; END $version$;\n"
+	resultExists := b.resultCondition(m.version)
+	if m.concurrent {
+		return fmt.Sprintf(format, resultExists, b.recordVersionSQL(m.version))
+	}
+	if next := m.version + 1; b.isConcurrent(next) { // In a script, only m can give a small table those indexes.
+		resultExists = allOf(resultExists, b.resultCondition(next))
+	}
+	isPending := fmt.Sprintf("NOT EXISTS (SELECT 1 FROM %s WHERE version_id = %d)", b.versionTable.Quoted(), m.version)
+	return fmt.Sprintf(format, isPending, "IF NOT ("+resultExists+") THEN\n"+m.up+"END IF;\n"+b.recordVersionSQL(m.version))
 }
 
-// recordIfIndexedSQL returns SQL that records a version if the table has its index on expires_at.
-func (b *postgresBackend) recordIfIndexedSQL(version int64) string {
-	return fmt.Sprintf(`DO $version$ BEGIN IF EXISTS (
-  SELECT FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
-  WHERE indrelid = pg_catalog.to_regclass(%s) AND attname = 'expires_at' AND indisvalid) THEN
-%sEND IF; END $version$;
-`, store.QuoteLiteral(b.table.Quoted()), b.recordVersionSQL(version))
+// execScript does not split the script. Without arguments the driver sends it in one message, and the server runs it as
+// one transaction.
+func (*postgresBackend) execScript(ctx context.Context, q store.Querier, script string) error {
+	_, err := q.ExecContext(ctx, script)
+	return err
 }
 
-// splitScript does not split. Without arguments the driver sends the whole script in one message, and the server runs it
-// as one transaction.
-func (*postgresBackend) splitScript(script string) []string { return []string{script} }
+// applyWithTimeout counts the wait for the migration lock too, so that the waits of concurrent runs do not add up.
+func (b *postgresBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error {
+	const timeout = 20 * time.Second // The file for ordering keys retries for 15 seconds.
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	return store.WithContextError(ctx, b.apply(ctx, db, m))
+}
 
 func (b *postgresBackend) checkSchema(ctx context.Context, db *sql.DB) error {
 	return postgres.CheckSchema(ctx, db, b.table)
 }
-
-// isOptional is always false, because sweeps need the column that migration 2 adds.
-func (*postgresBackend) isOptional(int64) bool { return false }
 
 func (*postgresBackend) isTriggerWarning(err error) bool { return postgres.IsTriggerWarning(err) }
 
@@ -103,8 +105,9 @@ func (*postgresBackend) isPermissionDenied(err error) bool {
 	return postgres.SQLState(err) == "42501" // insufficient_privilege
 }
 
-func (*postgresBackend) isLockTimeout(err error) bool {
-	return postgres.SQLState(err) == "55P03" // lock_not_available
+func (*postgresBackend) isTimeout(err error) bool {
+	state := postgres.SQLState(err)
+	return state == "55P03" || state == "57014" || state == "25P04" // lock_timeout, statement_timeout, transaction_timeout
 }
 
 func (*postgresBackend) dialectGuard() string {

@@ -182,14 +182,18 @@ func (b *postgresBackend) inboxLocationGuard() string {
 // inLaterSchemaQuery returns a query that has a row if the key table is found in a schema other than the current one.
 func (b *postgresBackend) inLaterSchemaQuery() string {
 	return "\n  SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace\n" +
-		"  WHERE c.oid = pg_catalog.to_regclass(" + store.QuoteLiteral(b.table.Quoted()) + ") AND nspname <> current_schema()"
+		"  WHERE c.oid = " + regclass(b.table) + " AND nspname <> current_schema()"
 }
 
-// adoptableTableSQL returns an expression for the existing table that the migrations continue with, or NULL.
-func (b *postgresBackend) adoptableTableSQL() string {
-	name := store.QuoteLiteral(b.table.Quoted())
-	if b.schemaPerTenant && b.table.Schema == "" {
-		name = "pg_catalog.quote_ident(current_schema()) || '.' || " + name
+// regclass returns an expression for the table that the search path selects, or NULL.
+func regclass(table store.Table) string {
+	return "pg_catalog.to_regclass(" + store.QuoteLiteral(table.Quoted()) + ")"
+}
+
+// regclassInFirstSchema is regclass, but looks only in the schema that a migration would create the table in.
+func regclassInFirstSchema(table store.Table) string {
+	if table.Schema != "" {
+		return regclass(table)
 	}
-	return "pg_catalog.to_regclass(" + name + ")"
+	return "pg_catalog.to_regclass(pg_catalog.quote_ident(current_schema()) || '.' || " + store.QuoteLiteral(table.Quoted()) + ")"
 }

@@ -44,21 +44,10 @@ func (b *postgresBackend) insertVersionSQL(version, applied string) string {
 `, name, store.QuoteLiteral(name), version, applied)
 }
 
-// recordVersionSQL returns a statement that records a version as applied.
 func (b *postgresBackend) recordVersionSQL(version int64) string {
 	return b.insertVersionSQL(strconv.FormatInt(version, 10), "true")
 }
 
 func (b *postgresBackend) createVersionTableSQL() string {
 	return b.lockSQL() + b.CreateTable(b.versionTable.Quoted()) + b.recordVersionSQL(0)
-}
-
-// adoptTableSQL records the first migration if the key table already has its two indexes on claimed_at,
-// under any names. Running that migration would block deliveries, as CREATE INDEX does even if the index exists.
-func (b *postgresBackend) adoptTableSQL() string {
-	return fmt.Sprintf(`DO $adopt$ BEGIN IF 2 <= (
-  SELECT count(*) FROM pg_catalog.pg_index JOIN pg_catalog.pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
-  WHERE indrelid = %s AND attname = 'claimed_at') THEN
-%sEND IF; END $adopt$;
-`, b.adoptableTableSQL(), b.recordVersionSQL(1))
 }

@@ -30,6 +30,9 @@ type migration struct {
 	concurrent bool
 }
 
+// isOptional reports whether Up can leave the migration to a later run. No required migration may depend on it.
+func (m migration) isOptional() bool { return m.concurrent || m.version == orderingVersion }
+
 // title returns the file's name without its version.
 func (m migration) title() string {
 	_, title, _ := strings.Cut(m.name, "_")
@@ -117,17 +120,6 @@ func (t *target) renderTableName(match string) string {
 		return store.QuoteLiteral(table.Quoted())
 	}
 	return t.quoteTable(table)
-}
-
-// lastTransactionalVersion returns the version of the newest migration that runs in a transaction.
-func (t *target) lastTransactionalVersion() int64 {
-	var version int64
-	for _, m := range t.migrations() {
-		if !m.concurrent {
-			version = m.version
-		}
-	}
-	return version
 }
 
 func (t *target) isConcurrent(version int64) bool {

@@ -3,6 +3,7 @@ package migrations
 import (
 	"strings"
 	"testing"
+	"testing/fstest"
 )
 
 // A vendored copy on Windows may have CRLF line endings. They must not hide the CREATE TABLE that gets the partitions, or
@@ -21,5 +22,25 @@ func TestRenderAcceptsCRLF(t *testing.T) {
 	want := partitioned.render(string(text))
 	if got != want {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestSQLiteScriptRunsALaterInboxMigration(t *testing.T) {
+	t.Parallel()
+	keys, err := newTarget(options{dialect: "sqlite"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	inbox := keys.inbox()
+	inbox.files = fstest.MapFS{
+		"01001_create.sql":   {Data: []byte(upAnnotation + "SELECT 1001;\n")},
+		"01002_ordering.sql": {Data: []byte(upAnnotation + "SELECT 1002;\n")},
+		"01004_next.sql":     {Data: []byte(upAnnotation + "SELECT 1004;\n")},
+	}
+	script := inbox.script()
+	for _, line := range []string{"SELECT 1001;", "-- SELECT 1002;", "SELECT 1004;"} {
+		if !strings.Contains(script, "\n"+line+"\n") {
+			t.Errorf("want the line %q in\n%s", line, script)
+		}
 	}
 }

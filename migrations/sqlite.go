@@ -1,6 +1,11 @@
 package migrations
 
 import (
+	"context"
+	"database/sql"
+	"strings"
+	"time"
+
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 )
@@ -37,8 +42,49 @@ func (b sqliteBackend) lockSQL() string {
 // isPermissionDenied is always false, because SQLite has no roles.
 func (sqliteBackend) isPermissionDenied(error) bool { return false }
 
-// isLockTimeout is always false, because no lock is limited to one table.
-func (sqliteBackend) isLockTimeout(error) bool { return false }
+func (sqliteBackend) isTimeout(err error) bool { return sqlite.IsLocked(err) }
+
+// isSQLiteDuplicateColumn takes the place of ADD COLUMN IF NOT EXISTS, so that Up can complete a migration that was
+// partly applied by hand. The transaction continues after this error.
+func isSQLiteDuplicateColumn(err error) bool {
+	return strings.Contains(err.Error(), "duplicate column name: ")
+}
+
+// applyWithTimeout waits for the application's busy_timeout. It lowers that to the deadline, because a context does not
+// interrupt the wait.
+func (b sqliteBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error {
+	conn, err := db.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	if deadline, ok := ctx.Deadline(); ok {
+		uncancelled := context.WithoutCancel(ctx)
+		restore, err := sqlite.LowerBusyTimeout(uncancelled, conn, time.Until(deadline))
+		if err != nil {
+			return err
+		}
+		defer func() { _ = b.execScript(uncancelled, conn, restore) }()
+	}
+	return b.applyOnConn(ctx, conn, m, "ROLLBACK") // Some drivers leave the transaction open if a reader blocks its commit.
+}
+
+// applyIfPendingSQL has the migration for ordering keys as a comment, because the script must be safe to rerun.
+func (b sqliteBackend) applyIfPendingSQL(m migration) string {
+	statements := b.baseBackend.applyIfPendingSQL(m)
+	if m.version != orderingVersion {
+		return statements
+	}
+	var text strings.Builder
+	text.WriteString("\n-- Ordering keys need the following statements, which SQLite cannot run twice. To use ordering keys, run them once\n" +
+		"-- without the leading dashes, or run \"idempotency migrate up --inbox\".\n--\n")
+	for line := range strings.Lines(statements) {
+		if isStatement := strings.TrimSpace(line) != "" && !strings.HasPrefix(line, "--"); isStatement {
+			text.WriteString("-- " + line)
+		}
+	}
+	return text.String()
+}
 
 func (sqliteBackend) dialectGuard() string {
 	return "SELECT " + wrongDialectLiteral("SQLite") + ", sqlite_version();\n"

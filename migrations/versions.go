@@ -9,8 +9,6 @@ import (
 
 	"github.com/pressly/goose/v3"
 	"github.com/pressly/goose/v3/database"
-
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // commonVersionQueries are the methods of goose's dialect.Querier that are the same for every database. The version
@@ -31,22 +29,27 @@ func (commonVersionQueries) GetLatestVersion(name string) string {
 	return `SELECT max(version_id) FROM ` + name
 }
 
-// readHasVersions sets t.hasVersions. It fails if the version table does not exist.
-func (t *target) readHasVersions(ctx context.Context, db *sql.DB) error {
-	query := "SELECT EXISTS (SELECT 1 FROM " + t.quoteTable(t.versionTable) + " WHERE version_id = 0)"
-	if err := db.QueryRowContext(ctx, query).Scan(&t.hasVersions); err != nil {
-		return fmt.Errorf("read the applied versions: %w", err)
+// isRecorded reports whether the version table has a version. It fails if that table does not exist.
+func (t *target) isRecorded(ctx context.Context, db *sql.DB, version int64) (recorded bool, err error) {
+	query := fmt.Sprintf("SELECT EXISTS (SELECT 1 FROM %s WHERE version_id = %d)", t.quoteTable(t.versionTable), version)
+	if err := db.QueryRowContext(ctx, query).Scan(&recorded); err != nil {
+		return false, fmt.Errorf("read the applied versions: %w", err)
 	}
-	return nil
+	return recorded, nil
 }
 
-// ensureVersionTable creates the version table if it is missing, or restores its version 0 if it was emptied. It then
-// runs initialSQL, on PostgreSQL in the same transaction.
-func (t *target) ensureVersionTable(ctx context.Context, db *sql.DB, initialSQL string) error {
+// readHasVersions sets t.hasVersions. It fails if the version table does not exist.
+func (t *target) readHasVersions(ctx context.Context, db *sql.DB) (err error) {
+	t.hasVersions, err = t.isRecorded(ctx, db, 0)
+	return err
+}
+
+// ensureVersionTable creates the version table if it is missing, or restores its version 0 if it was emptied.
+func (t *target) ensureVersionTable(ctx context.Context, db *sql.DB) error {
 	if t.hasVersions {
 		return nil
 	}
-	if err := t.execScript(ctx, db, t.backend.createVersionTableSQL()+initialSQL); err != nil {
+	if err := t.backend.execScript(ctx, db, t.backend.createVersionTableSQL()); err != nil {
 		return fmt.Errorf("create table %s: %w", t.versionTable, t.withPrivilegeHint(err))
 	}
 	return nil
@@ -73,44 +76,24 @@ func (t *target) appliedAt(ctx context.Context, db *sql.DB, version int64) (time
 	}
 }
 
-func (t *target) execScript(ctx context.Context, q store.Querier, script string) error {
-	for _, statement := range t.backend.splitScript(script) {
-		if _, err := q.ExecContext(ctx, statement); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// newProvider returns a goose provider for the migrations. The version table must exist. The provider must not be
-// closed, because that would close the caller's pool.
-func (t *target) newProvider(db *sql.DB) (*goose.Provider, error) {
+// newRollbackProvider returns a goose provider for the Down sections. The version table must exist. The provider must
+// not be closed, because that would close the caller's pool.
+func (t *target) newRollbackProvider(db *sql.DB) (*goose.Provider, error) {
 	versionStore, err := database.NewStoreFromQuerier(t.quoteTable(t.versionTable), t.backend)
 	if err != nil {
 		return nil, err
 	}
 	var migrations []*goose.Migration
 	for _, m := range t.migrations() {
-		up := t.lockAndExec(m.up)
-		if m.version == orderingVersion {
-			up.RunTx = func(ctx context.Context, tx *sql.Tx) error { return t.backend.addOrderingColumns(ctx, tx, m) }
+		down := func(ctx context.Context, tx *sql.Tx) error {
+			return t.backend.execScript(ctx, tx, t.backend.lockSQL()+m.down)
 		}
-		migrations = append(migrations, goose.NewGoMigration(m.version, up, t.lockAndExec(m.down)))
+		migrations = append(migrations, goose.NewGoMigration(m.version, nil, &goose.GoFunc{RunTx: down}))
 	}
 	return goose.NewProvider(goose.DialectCustom, db, nil,
 		goose.WithStore(versionStore),
 		goose.WithGoMigrations(migrations...),
 		goose.WithDisableGlobalRegistry(true), // Otherwise the application's Go migrations would run with these.
-		goose.WithAllowOutofOrder(true),       // Every migration can be rerun, so a lost record is harmless.
 		goose.WithLogger(goose.NopLogger()),
 	)
-}
-
-// lockAndExec returns a goose function that runs a script in a transaction, under the migration lock.
-func (t *target) lockAndExec(script string) *goose.GoFunc {
-	return &goose.GoFunc{
-		RunTx: func(ctx context.Context, tx *sql.Tx) error {
-			return t.execScript(ctx, tx, t.backend.lockSQL()+script)
-		},
-	}
 }

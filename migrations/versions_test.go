@@ -80,7 +80,7 @@ func TestUpWaitsForTheLockOfAVacuum(t *testing.T) {
 	t.Parallel()
 	pool := openPool(t, emptyDatabase(t))
 	noError(t, migrations.Up(t.Context(), pool))
-	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id >= 2")
+	exec(t, pool, "DROP TABLE idempotency_keys_failures", "DELETE FROM idempotency_goose_version WHERE version_id >= 2")
 	vacuum, err := pool.Begin()
 	noError(t, err)
 	defer vacuum.Rollback()

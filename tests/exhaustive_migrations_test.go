@@ -3,7 +3,6 @@
 package tests
 
 import (
-	"log/slog"
 	"strings"
 	"sync"
 	"testing"
@@ -171,23 +170,4 @@ func TestSingleMigrationChangesNothingIfATableExists(t *testing.T) {
 			i.assertCount(table, 1)
 		}
 	})
-}
-
-// An application that sets no ordering key must be able to start during a backup.
-func TestUpPostponesOrderingKeysWhileTheInboxIsInUse(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		i := installationBeforeOrdering(t)
-		backup := openInstallation(t, i.dsn).db.Begin()
-		defer backup.Rollback()
-		mustExec(t, backup, "SELECT count(*) FROM idempotency_keys_inbox")
-		var log strings.Builder
-		requireNoError(t, i.library().up(migrations.WithLogger(slog.New(slog.NewTextHandler(&log, nil)))))
-		if !strings.Contains(log.String(), "until you migrate again") {
-			t.Errorf("got the log %q, want a warning", &log)
-		}
-		requireNoError(t, backup.Rollback().Error)
-		requireNoError(t, i.library().up())
-		i.assertOrdering(0)
-	}, testdb.RowLocks)
 }

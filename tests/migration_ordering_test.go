@@ -70,20 +70,23 @@ func TestOrderingMigrationLetsDeliveriesPass(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
+// growInbox gives a PostgreSQL inbox 1,100 rows and more than 8 MB.
+const growInbox = `ALTER TABLE idempotency_keys_inbox SET (fillfactor = 10);
+	INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, last_error, header, body)
+	SELECT n, 's', 'h', now(), false, 0, 0, now(), repeat('-', 1000), '', '' FROM generate_series(1, 1100) AS n`
+
 // The invalid index stands for an interrupted build.
 func TestOrderingIndexesOfALargeInboxAreBuiltConcurrently(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"Up", "Export"} {
 		i := installationBeforeOrdering(t)
-		i.exec(`ALTER TABLE idempotency_keys_inbox SET (fillfactor = 10);
-			INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, last_error, header, body)
-			SELECT n, 's', 'h', now(), false, 0, 0, now(), repeat('-', 1000), '', '' FROM generate_series(1, 1100) AS n`)
+		i.exec(growInbox)
 		requireNoError(t, i.script().up())
 		warnings, err := migrations.Warnings(t.Context(), i.pool, migrations.WithInbox())
 		if err != nil || len(warnings) != 2 {
 			t.Fatalf("got %q, %v; want a warning for each index", warnings, err)
 		}
-		_, err = i.pool.Exec("CREATE UNIQUE INDEX CONCURRENTLY idx_idempotency_keys_inbox_order ON idempotency_keys_inbox (ordering_key, (1 / pauses))")
+		_, err = i.pool.Exec("CREATE INDEX CONCURRENTLY idx_idempotency_keys_inbox_order ON idempotency_keys_inbox (ordering_key, (1 / pauses))")
 		assertMentions(t, err, "division by zero")
 
 		requireNoError(t, migrationTools[name](i).up())

@@ -90,7 +90,7 @@ func RunHealthChecks(ctx context.Context, checks ...HealthCheck) (*HealthReport,
 				Check:    "schema",
 				Severity: Critical,
 				Message:  err.Error(),
-				Remedy: `Apply the migrations with "idempotency migrate up" or migrations.Up, and fix any remaining problem manually. ` +
+				Remedy: `Apply the migrations with goose, "idempotency migrate up" or migrations.Up, and fix any remaining problem manually. ` +
 					"If the table has a different name, set Config.Table or --table.",
 			})
 			return report, nil
@@ -154,15 +154,23 @@ func (r *HealthReport) CheckIndexes(read CatalogReader, check, consequence strin
 }
 
 func (r *HealthReport) addMissingIndexes(check, consequence string, statements []string) {
-	if len(statements) > 0 {
-		r.Add(Finding{
-			Check:    check,
-			Severity: Warning,
-			Message:  "An index is missing or invalid. " + consequence,
-			Remedy:   "Run: " + strings.Join(statements, "; "),
-		})
+	if len(statements) == 0 {
+		return
 	}
+	instruction := "Run: "
+	if len(statements) > 1 && strings.Contains(statements[0], " CONCURRENTLY ") {
+		instruction = RunSeparately
+	}
+	r.Add(Finding{
+		Check:    check,
+		Severity: Warning,
+		Message:  "An index is missing or invalid. " + consequence,
+		Remedy:   instruction + strings.Join(statements, "; "),
+	})
 }
+
+// RunSeparately precedes PostgreSQL's concurrent index builds. Statements that are sent together form a transaction.
+const RunSeparately = "Run each statement separately, outside a transaction: "
 
 // Add appends a finding.
 func (r *HealthReport) Add(finding Finding) { r.Findings = append(r.Findings, finding) }

@@ -29,11 +29,13 @@ type Catalog struct {
 
 // Index is an index that the migrations create. ExistsQuery has a row if the index exists and is usable.
 type Index struct {
-	// Name is unquoted. Only PostgreSQL sets it.
-	Name string
-
 	ExistsQuery string
-	Create      string
+
+	// Create is the statement that creates the index, unless there is a RepairQuery.
+	Create string
+
+	// RepairQuery selects the statements that create the index, if they depend on the catalog.
+	RepairQuery string
 }
 
 // PartialInboxIndexes returns the inbox's indexes on a database with partial indexes, given its constructor of an Index.
@@ -68,8 +70,7 @@ const IndexProblem = "an index is missing or invalid: run "
 
 // The problems of the inbox that several databases have, or that migrations.Up treats specially.
 const (
-	InboxMissingProblem = `it does not exist, or this role cannot access it: run "idempotency migrate up --inbox", ` +
-		`migrations.Up with migrations.WithInbox, or the files of "idempotency migrate export --inbox"`
+	InboxMissingProblem = "it does not exist, or this role cannot access it: " + InboxMigrateHint
 	InboxKeyProblem     = "it must have the primary key (event_id, source, body_hash), compared byte for byte, and no other unique index"
 	InboxTriggerProblem = "a BEFORE INSERT trigger can drop or alter a message: use an AFTER trigger or a column default instead"
 )
@@ -131,7 +132,7 @@ func ReadCatalog(ctx context.Context, q Querier) CatalogReader {
 	}
 }
 
-// MissingIndexes returns the statement that creates each index that is missing.
+// MissingIndexes returns the statements that create the indexes that are missing.
 func MissingIndexes(read CatalogReader, indexes ...Index) ([]string, error) {
 	var statements []string
 	for _, index := range indexes {
@@ -139,9 +140,21 @@ func MissingIndexes(read CatalogReader, indexes ...Index) ([]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		if len(found) == 0 {
-			statements = append(statements, index.Create)
+		if len(found) > 0 {
+			continue
 		}
+		repair, err := index.repair(read)
+		if err != nil {
+			return nil, err
+		}
+		statements = append(statements, repair...)
 	}
 	return statements, nil
+}
+
+func (index Index) repair(read CatalogReader) ([]string, error) {
+	if index.RepairQuery == "" {
+		return []string{index.Create}, nil
+	}
+	return read(index.RepairQuery)
 }

@@ -182,10 +182,7 @@ type InboxSchemaError struct {
 }
 
 func (e *InboxSchemaError) Error() string {
-	return fmt.Sprintf("inbox: table %s is missing or invalid: %v; %s", e.Table, e.Cause, inboxMigrateHint)
+	return fmt.Sprintf("inbox: table %s is missing or invalid: %v; %s", e.Table, e.Cause, InboxMigrateHint)
 }
-
-const inboxMigrateHint = `run "idempotency migrate up --inbox", or "idempotency migrate export DIR --inbox" and "goose up", ` +
-	"or migrations.Up with migrations.WithInbox()"
 
 func (e *InboxSchemaError) Unwrap() []error { return []error{ErrSchema, e.Cause} }

@@ -67,7 +67,7 @@ type OrderingSchemaError struct {
 }
 
 func (e *OrderingSchemaError) Error() string {
-	return fmt.Sprintf("inbox: table %s is missing, or lacks the migration for ordering keys: %v; %s", e.Table, e.Cause, inboxMigrateHint)
+	return fmt.Sprintf("inbox: table %s is missing, or lacks the migration for ordering keys: %v; %s", e.Table, e.Cause, InboxMigrateHint)
 }
 
 func (e *OrderingSchemaError) Unwrap() []error { return []error{ErrSchema, e.Cause} }

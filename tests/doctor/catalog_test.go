@@ -113,7 +113,10 @@ func TestRemediesRestoreTheIndexes(t *testing.T) {
 		d.Exec(damages["failures index"].sql[d.DB.Name()])
 		d.Exec(damages["inbox indexes"].sql[d.DB.Name()])
 		for _, finding := range wantChecks(t, d.DB, "failures-index", "inbox-index") {
-			d.Exec(strings.TrimPrefix(finding.Remedy, "Run: "))
+			_, statements, _ := strings.Cut(finding.Remedy, ": ")
+			for statement := range strings.SplitSeq(statements, "; ") {
+				d.Exec(statement)
+			}
 		}
 		wantAgreement(t, d.DB)
 	})

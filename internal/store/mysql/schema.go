@@ -32,6 +32,9 @@ func (*Store) ConfigureModel(_ *gorm.DB, model *schema.Schema) {
 	sqlbase.SetColumnTypes(model, columnTypes)
 }
 
+// Catalog implements store.Store.
+func (s *Store) Catalog() store.Catalog { return Catalog(s.table) }
+
 // CheckSchema implements store.Store. It also checks the server's version and the session's settings.
 func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 	_, err := s.inspect(ctx, e)

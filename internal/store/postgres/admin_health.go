@@ -187,7 +187,7 @@ func (h health) checkIndexes(ctx context.Context, report *store.HealthReport) er
 		Check:    "missing-index",
 		Severity: store.Warning,
 		Message:  "An index is missing or invalid. Sweeps may read the whole table, and the check for incomplete claims is skipped.",
-		Remedy:   "Run each statement separately, outside a transaction: " + strings.Join(statements, "; "),
+		Remedy:   store.RunSeparately + strings.Join(statements, "; "),
 	})
 	return nil
 }

@@ -62,12 +62,27 @@ func indexOn(table store.Table, name, definition string, leading ...string) stor
 		const format = "indkey[%d] = (SELECT attnum FROM pg_catalog.pg_attribute WHERE attrelid = indrelid AND attname = '%s')"
 		conditions = append(conditions, fmt.Sprintf(format, i, column))
 	}
+	repair := strings.NewReplacer(
+		"{table}", regclass(table),
+		"{name}", store.QuoteLiteral(name),
+		"{definition}", store.QuoteLiteral(store.QuoteName(name)+" ON "+table.Quoted()+" "+definition),
+	)
 	return store.Index{
-		Name:        name,
 		ExistsQuery: "SELECT 1 FROM pg_catalog.pg_index WHERE " + strings.Join(conditions, " AND "),
-		Create:      "CREATE INDEX " + store.QuoteName(name) + " ON " + table.Quoted() + " " + definition,
+		RepairQuery: repair.Replace(repairIndexTemplate),
 	}
 }
+
+// repairIndexTemplate first drops the table's unusable index of that name, which an interrupted build leaves. The
+// statements block no delivery, except on a partitioned table, for which PostgreSQL rejects CONCURRENTLY.
+const repairIndexTemplate = `
+SELECT verb || ' INDEX ' || CASE t.relkind WHEN 'p' THEN '' ELSE 'CONCURRENTLY ' END || object
+FROM pg_catalog.pg_class t, LATERAL (VALUES
+  (1, 'DROP', (SELECT format('%s.%I', i.relnamespace::regnamespace, i.relname)
+    FROM pg_catalog.pg_index JOIN pg_catalog.pg_class i ON i.oid = indexrelid WHERE indrelid = t.oid AND i.relname = {name}::name)),
+  (2, 'CREATE', {definition})
+) AS steps (step, verb, object)
+WHERE t.oid = {table} AND object IS NOT NULL ORDER BY step`
 
 // inboxProblemsTemplate evaluates each entry to a message, or to NULL if there is no problem.
 const inboxProblemsTemplate = `

@@ -119,6 +119,9 @@ func (s *Store) DeleteJoined(ctx context.Context, e store.Executor, params store
 	return nil
 }
 
+// Catalog implements store.Store.
+func (s *Store) Catalog() store.Catalog { return Catalog(s.table, s.table.IndexPrefix()) }
+
 // CheckSchema implements store.Store.
 func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 	if err := CheckSchema(ctx, e.Conn, s.table); err != nil {

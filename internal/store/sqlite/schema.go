@@ -54,6 +54,9 @@ func hasDatabasePerConn(dialector gorm.Dialector) bool {
 	return inMemory && !shared
 }
 
+// Catalog implements store.Store.
+func (s *Store) Catalog() store.Catalog { return Catalog(s.table) }
+
 // CheckSchema implements store.Store. It also checks the journal mode.
 func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 	problems, err := s.keys.FindProblems(ctx, e, ProblemsQuery, s.table.Name, s.table.Name)

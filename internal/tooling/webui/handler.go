@@ -136,7 +136,7 @@ func (h handler) renderError(ctx context.Context, w http.ResponseWriter, p *page
 	h.render(ctx, w, http.StatusInternalServerError, p)
 }
 
-const migrateAdvice = "Apply the migrations, for example with idempotency migrate up."
+const migrateAdvice = "Apply the migrations, for example with goose or idempotency migrate up."
 
 var errInboxUnreadable = errors.New("the inbox table cannot be read")
 

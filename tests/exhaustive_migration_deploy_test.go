@@ -1,0 +1,308 @@
+//go:build exhaustive
+
+package tests
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+// These tests migrate during a deploy: alongside deliveries, backups and other replicas.
+
+const (
+	readInbox  = "SELECT count(*) FROM idempotency_keys_inbox"
+	writeInbox = "DELETE FROM idempotency_keys_inbox WHERE false" // It locks the table, but no row.
+
+	orderingWarning = "may reject messages with ordering keys until you migrate again: migration 1002 failed"
+	indexWarning    = "an index may be missing until you migrate again"
+)
+
+// hold runs statements in another process's transaction, which stays open until release is called or the test ends.
+func (i installation) hold(statements ...string) (release func()) {
+	i.t.Helper()
+	tx := openInstallation(i.t, i.dsn).db.Begin()
+	release = func() { tx.Rollback() }
+	i.t.Cleanup(release)
+	for _, statement := range statements {
+		mustExec(i.t, tx, statement)
+	}
+	return release
+}
+
+// start migrates as a service with a startup deadline does, checks that it could start, and returns its log.
+func (i installation) start(deadline time.Duration) string {
+	i.t.Helper()
+	ctx, cancel := context.WithTimeout(i.t.Context(), deadline)
+	defer cancel()
+	var log strings.Builder
+	assertNoError(i.t, migrations.Up(ctx, i.pool, migrations.WithInbox(), migrations.WithLogger(slog.New(slog.NewTextHandler(&log, nil)))))
+	assertNoError(i.t, migrations.Validate(ctx, i.pool, migrations.WithInbox()))
+	return log.String()
+}
+
+func (i installation) assertPending(want ...int64) {
+	i.t.Helper()
+	statuses, err := migrations.Status(i.t.Context(), i.pool, migrations.WithInbox())
+	assertNoError(i.t, err)
+	var got []int64
+	for _, status := range slices.DeleteFunc(statuses, migrations.MigrationStatus.Applied) {
+		got = append(got, status.Version)
+	}
+	if !slices.Equal(got, want) {
+		i.t.Errorf("got the pending migrations %v, want %v", got, want)
+	}
+}
+
+func (i installation) assertOrderingPending() {
+	i.t.Helper()
+	i.assertPending(perDatabase[[]int64]{postgres: []int64{1002, 1003}, mysql: []int64{1002}, sqlite: []int64{1002}}.of(i.t)...)
+}
+
+func assertLogHas(t *testing.T, log string, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		if !strings.Contains(log, part) {
+			t.Errorf("got the log %q, want %q in it", log, part)
+		}
+	}
+}
+
+func TestMigrationsWhoseResultsExistAreOnlyRecorded(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := emptyInstallation(t)
+		_, err := i.exportNew(migrations.WithInbox()).Up(t.Context())
+		requireNoError(t, err)
+		before := i.schema()
+		if testdb.Of(t).Has(testdb.RowLocks) { // SQLite's only writer would block the records too.
+			i.hold(writeInbox, "DELETE FROM idempotency_keys WHERE false", "DELETE FROM idempotency_keys_failures WHERE false")
+		}
+		i.start(time.Minute)
+		i.assertPending()
+		i.assertSchema(before)
+
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			i.exec("DROP TABLE idempotency_goose_version, idempotency_goose_version_inbox")
+			requireNoError(t, openInstallation(t, withParameter(i.dsn, "statement_timeout", "30s")).script().up())
+			i.assertPending()
+		}
+	})
+}
+
+func TestScriptDoesNotAdoptTheInboxOfALaterSchema(t *testing.T) {
+	t.Parallel()
+	public := newInstallation(t)
+	requireNoError(t, public.library().up())
+	public.exec("CREATE SCHEMA tenant; CREATE TABLE tenant.idempotency_keys (LIKE idempotency_keys INCLUDING ALL)")
+	requireNoError(t, openInstallation(t, withParameter(public.dsn, "search_path", "tenant,public")).script().up())
+	public.assertCount("tenant.idempotency_keys_failures", 0)
+	public.assertCount("tenant.idempotency_keys_inbox", 0)
+}
+
+// A replica that has seen migration 1002 as pending must not lock the table while the first one builds its indexes.
+func TestReplicaDoesNotWaitForAnotherReplicasIndexBuild(t *testing.T) {
+	t.Parallel()
+	i := installationBeforeOrdering(t)
+	i.exec(growInbox)
+	endQuery := i.hold("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", "SELECT 1")
+	var first sync.WaitGroup
+	first.Go(func() { i.start(time.Minute) })
+	const builders = "SELECT count(*) FROM pg_stat_progress_create_index WHERE datname = current_database()"
+	eventually(t, "the first replica builds an index", func() bool { return queryValue[int](t, i.db, builders) > 0 })
+
+	i.exec("DELETE FROM idempotency_goose_version_inbox WHERE version_id = 1002")
+	assertLogHas(t, i.start(time.Minute), "level=INFO", "another process is building")
+	i.assertPending(1003)
+	endQuery()
+	first.Wait()
+	i.assertPending()
+	i.assertOrdering(1100)
+}
+
+func TestEveryReplicaGetsOrderingKeysOnABusyInbox(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		i.exec(perDatabase[string]{postgres: growInbox}.of(t))
+		ctx, stop := context.WithCancel(t.Context())
+		var producers, replicas sync.WaitGroup
+		for range 3 {
+			producers.Go(func() {
+				for ctx.Err() == nil {
+					tx := i.db.Begin()
+					assertNoError(t, tx.Exec(writeInbox).Error)
+					time.Sleep(30 * time.Millisecond)
+					assertNoError(t, tx.Commit().Error)
+					time.Sleep(perDatabase[time.Duration]{sqlite: 200 * time.Millisecond}.of(t)) // Its writers do not queue.
+				}
+			})
+		}
+		for range 6 {
+			replicas.Go(func() {
+				i.start(time.Minute)
+				i.assertCount("idempotency_keys_inbox WHERE ordering_key IS NOT NULL", 0)
+			})
+		}
+		replicas.Wait()
+		stop()
+		producers.Wait()
+		i.assertPending()
+		i.assertComplete()
+	})
+}
+
+func TestServiceWithADeadlineStartsDuringABackup(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		i.pool.SetMaxOpenConns(1)
+		lockWait := perDatabase[string]{postgres: "SHOW lock_timeout", mysql: "SELECT @@lock_wait_timeout", sqlite: "PRAGMA busy_timeout"}.of(t)
+		before := queryValue[string](t, i.db, lockWait)
+		endBackup := i.hold(perDatabase[string]{postgres: readInbox, mysql: readInbox, sqlite: writeInbox}.of(t))
+
+		assertLogHas(t, i.start(10*time.Second), orderingWarning, "no backup")
+		i.assertOrderingPending()
+		if after := queryValue[string](t, i.db, lockWait); after != before {
+			t.Errorf("the connection waits %s for a lock, want %s", after, before)
+		}
+		endBackup()
+		i.start(time.Minute)
+		i.assertOrdering(0)
+	})
+}
+
+func TestServiceWithAStatementTimeoutStartsDuringABackup(t *testing.T) {
+	t.Parallel()
+	i := installationBeforeOrdering(t)
+	i.hold(readInbox)
+	service := openInstallation(t, withParameter(i.dsn, "statement_timeout", "3s"))
+	assertLogHas(t, service.start(time.Minute), orderingWarning, "statement timeout")
+}
+
+// Without WAL, a reader blocks only the commit. The application's later writes must not join that transaction.
+func TestBlockedCommitLeavesNoTransactionOpen(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		settings := strings.NewReplacer("journal_mode(WAL)", "journal_mode(DELETE)", "busy_timeout(20000)", "busy_timeout(100)")
+		i := openInstallation(t, settings.Replace(testdb.Of(t).FirstInboxDSN(t)))
+		i.pool.SetMaxOpenConns(1)
+		endBackup := i.hold(readInbox)
+		assertLogHas(t, i.start(time.Minute), orderingWarning, "database is locked")
+		endBackup()
+		mustExec(t, i.db, insertInboxRow)
+		openInstallation(t, i.dsn).assertCount("idempotency_keys_inbox", 1)
+		i.assertOrderingPending()
+	}, testdb.SQLite)
+}
+
+func TestReplicasWaitForABackupTogether(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		endBackup := i.hold(readInbox)
+		logs := make([]string, 3)
+		var replicas sync.WaitGroup
+		for n := range logs {
+			replicas.Go(func() { logs[n] = i.start(time.Hour) })
+		}
+		replicas.Wait()
+		for _, log := range logs {
+			assertLogHas(t, log, "migration 1002 is still in progress", orderingWarning)
+		}
+		if turns := strings.Count(strings.Join(logs, ""), "SQLSTATE 55P03"); turns > 1 {
+			t.Errorf("%d replicas took a whole turn under PostgreSQL's migration lock, want at most one", turns)
+		}
+		endBackup()
+		i.start(time.Minute)
+		i.assertOrdering(0)
+	}, testdb.RowLocks)
+}
+
+func TestUpLogsWhyAnIndexIsMissing(t *testing.T) {
+	t.Parallel()
+	for _, index := range []string{"idx_idempotency_keys_expires_at", "idx_idempotency_keys_inbox_order"} {
+		t.Run(index, func(t *testing.T) {
+			t.Parallel()
+			i := openInstallation(t, testdb.Of(t).InboxDSN(t))
+			i.exec("DROP INDEX " + index)
+			i.hold(writeInbox, "DELETE FROM idempotency_keys WHERE false")
+			impatient := openInstallation(t, withParameter(i.dsn, "lock_timeout", "100ms"))
+			assertLogHas(t, impatient.start(time.Minute), indexWarning, index, "lock timeout")
+			assertLogHas(t, i.start(6*time.Second), indexWarning, index, "deadline exceeded")
+		})
+	}
+}
+
+func TestPrintedStatementsRepairAnInterruptedBuild(t *testing.T) {
+	t.Parallel()
+	i := openInstallation(t, testdb.Of(t).InboxDSN(t))
+	i.exec("DROP INDEX idx_idempotency_keys_inbox_order, idx_idempotency_keys_failed_at")
+	release := i.hold(writeInbox)
+	openInstallation(t, withParameter(i.dsn, "lock_timeout", "100ms")).start(time.Minute)
+	release()
+
+	repair := func(want ...string) {
+		warnings, err := migrations.Warnings(t.Context(), i.pool, migrations.WithInbox())
+		if err != nil || len(warnings) != len(want) {
+			t.Fatalf("got %q, %v; want %q", warnings, err, want)
+		}
+		for n, warning := range warnings {
+			_, statement, _ := strings.Cut(warning, ": run ")
+			assertLogHas(t, statement, want[n])
+			i.exec(statement)
+		}
+		i.assertComplete()
+	}
+	repair("CREATE INDEX CONCURRENTLY", "DROP INDEX CONCURRENTLY", "CREATE INDEX CONCURRENTLY")
+
+	i.exec(`ALTER TABLE idempotency_keys_failures RENAME TO old;
+		CREATE TABLE idempotency_keys_failures (LIKE old) PARTITION BY HASH (source); DROP TABLE old`)
+	repair(`CREATE INDEX "idx`)
+}
+
+func TestUpCompletesAPartlyAppliedMigration(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		const add = "ALTER TABLE idempotency_keys_inbox ADD "
+		i.exec(add + "ordering_key " + perDatabase[string]{postgres: "TEXT", mysql: "VARBINARY(255)", sqlite: "TEXT"}.of(t))
+		i.exec(add + "ordering_position BIGINT")
+		if testdb.Of(t).Has(testdb.MySQL) { // Its file adds all columns or none.
+			assertLogHas(t, i.start(time.Minute), orderingWarning, "only some of its columns")
+			i.assertOrderingPending()
+			i.exec(add + "held_until DATETIME(6), DROP KEY ordering, DROP KEY running")
+		}
+		i.start(time.Minute)
+		i.assertPending()
+		i.assertOrdering(0)
+	})
+}
+
+func TestRequiredMigrationFailsAtTheDeadline(t *testing.T) {
+	t.Parallel()
+	i := openInstallation(t, testdb.Of(t).InboxDSN(t))
+	i.exec("ALTER TABLE idempotency_keys DROP expires_at; DELETE FROM idempotency_goose_version WHERE version_id >= 2")
+	endBackup := i.hold("SELECT count(*) FROM idempotency_keys")
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	assertError(t, migrations.Up(ctx, i.pool), context.DeadlineExceeded)
+	i.assertPending(2, 3)
+	endBackup()
+	i.start(time.Minute)
+	i.assertPending()
+}
+
+func TestUnexpectedFailureOfTheOrderingMigrationIsAnError(t *testing.T) {
+	t.Parallel()
+	i := installationBeforeOrdering(t)
+	readOnly := openInstallation(t, withParameter(i.dsn, "default_transaction_read_only", "on"))
+	assertMentions(t, readOnly.library().up(), "migration 1002 failed")
+}
