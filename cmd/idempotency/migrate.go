@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"os"
 	"slices"
 	"strings"
@@ -18,6 +17,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -32,6 +32,7 @@ type migrator struct {
 	schemaPerTenant bool
 	inbox           bool
 	newProject      bool
+	strict          bool
 }
 
 func newMigrate() *cobra.Command {
@@ -83,7 +84,6 @@ func (m *migrator) addDialectFlag(command *cobra.Command) {
 // options converts the flags to options for package migrations.
 func (m *migrator) options(command *cobra.Command) []migrations.Option {
 	return append(m.tableOptions(),
-		migrations.WithLogger(slog.New(slog.DiscardHandler)), // The commands print the result of migrations.Warnings.
 		migrations.WithVersionTable(m.versionTable),
 		migrations.WithPartitions(m.partitions),
 		migrations.WithDialect(cmp.Or(m.dialect, m.defaultDialect())),
@@ -107,83 +107,6 @@ func (m *migrator) tableOptions() []migrations.Option {
 
 // firstInboxVersion is the migration that creates the inbox table. Those of the other tables have lower numbers.
 const firstInboxVersion = 1001
-
-// latestIsPending reports whether the newest migration of the keys and failures tables is not applied.
-func latestIsPending(statuses []migrations.MigrationStatus) bool {
-	var pending bool
-	for _, status := range statuses {
-		if status.Version < firstInboxVersion {
-			pending = !status.Applied()
-		}
-	}
-	return pending
-}
-
-func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
-	pool, err := db.DB()
-	if err != nil {
-		return err
-	}
-	if err := migrations.Up(command.Context(), pool, m.options(command)...); err != nil {
-		return err
-	}
-	statuses, err := migrations.Status(command.Context(), pool, m.options(command)...)
-	if err == nil && latestIsPending(statuses) { // Up succeeds without a migration that deliveries do not need.
-		fmt.Fprintf(command.OutOrStdout(), "%s is usable, but the latest migration is still pending.\n", m.table)
-		printNotes(command, "Run this command again, as a role that owns the table and can create objects in its schema.")
-	} else {
-		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table)
-	}
-	switch {
-	case !m.inbox:
-	case err == nil && !statuses[len(statuses)-1].Applied():
-		fmt.Fprintf(command.OutOrStdout(), "%s is usable, but a migration for ordering keys is still pending.\n", m.table.Inbox())
-		printNotes(command, "Run this command again, as a role that owns the table, while no backup or long transaction is using it.")
-	default:
-		fmt.Fprintf(command.OutOrStdout(), "%s is up to date.\n", m.table.Inbox())
-	}
-
-	// Up does not repeat an applied migration, so it does not restore everything that was dropped since.
-	warnings, err := migrations.Warnings(command.Context(), pool, m.tableOptions()...)
-	if err != nil {
-		warnings = []string{"cannot check whether the schema is complete: " + err.Error()}
-	}
-	printWarnings(command, warnings)
-	return nil
-}
-
-func (m *migrator) newUp() *cobra.Command {
-	var create bool
-	command := &cobra.Command{
-		Use:   "up",
-		Short: "Apply pending migrations and validate the schema",
-		Long: `Apply pending migrations and validate the schema. It is safe to run this on
-every deploy, and from several processes concurrently.`,
-		Example: `  idempotency migrate up --dsn postgres://user@localhost:5432/shop
-
-  # Create a SQLite file
-  idempotency migrate up --dsn shop.db --create
-
-  # Add the inbox table
-  idempotency migrate up --inbox
-
-  # Use a custom table name and 16 partitions, on PostgreSQL
-  idempotency migrate up --table app.event_keys --partitions 16`,
-		Args: cobra.NoArgs,
-		PreRun: func(*cobra.Command, []string) {
-			m.access = connect.ReadWrite
-			if create {
-				m.access = connect.ReadWriteCreate
-			}
-		},
-		RunE: m.withDB(m.up),
-	}
-	command.Flags().BoolVar(&create, "create", false, "create the SQLite file if it does not exist")
-	m.addPartitionsFlag(command)
-	m.addVersionTableFlag(command)
-	m.addSchemaPerTenantFlag(command)
-	return command
-}
 
 func (m *migrator) newSQL() *cobra.Command {
 	command := &cobra.Command{
@@ -419,7 +342,6 @@ type validation struct {
 }
 
 func (m *migrator) newValidate() *cobra.Command {
-	var strict bool
 	command := &cobra.Command{
 		Use:   "validate",
 		Short: "Check that the schema is usable and complete",
@@ -428,6 +350,7 @@ PostgreSQL, this requires no privileges on the table.
 
 A missing index or failures table is a warning, because events can be processed
 without them. An ambiguous search path is only a warning, even with --strict.
+An inbox that lacks the migration for ordering keys is valid, and gets a note.
 
 Exit codes:
   0  the schema is usable
@@ -447,7 +370,17 @@ Exit codes:
 			if failure != nil && !errors.Is(failure, idempotency.ErrSchema) {
 				return failure
 			}
-			if strict && slices.ContainsFunc(warnings, isAboutMissingPart) {
+			if failure == nil && m.inbox {
+				hasOrdering, err := m.triage.HasOrderingColumns(command.Context())
+				if err != nil {
+					return err
+				}
+				if !hasOrdering {
+					defer printNotes(command, "Ordering keys are unavailable, because the inbox lacks their migration. "+
+						"To use them, "+store.InboxMigrateHint+".")
+				}
+			}
+			if m.strict && slices.ContainsFunc(warnings, isAboutMissingPart) {
 				failure = errIncompleteSchema
 			}
 
@@ -465,15 +398,17 @@ Exit codes:
 	}
 	m.addJSONFlag(command)
 	m.addSchemaPerTenantFlag(command)
-	command.Flags().BoolVar(&strict, "strict", false, "fail if an index or the failures table is missing")
+	command.Flags().BoolVar(&m.strict, "strict", false, "fail if an index or the failures table is missing")
 	return command
 }
 
 // isAboutMissingPart reports whether a result of migrations.Warnings means that the schema is incomplete. A correct
 // installation can have an ambiguous search path, and must keep passing --strict.
 func isAboutMissingPart(warning string) bool {
-	return !strings.HasPrefix(warning, "ambiguous search path")
+	return !strings.HasPrefix(warning, ambiguousSearchPath)
 }
+
+const ambiguousSearchPath = "ambiguous search path"
 
 func (v validation) print(command *cobra.Command) {
 	switch {
@@ -536,6 +471,10 @@ func (m *migrator) export(command *cobra.Command, args []string) error {
 	if err != nil && len(written) == 0 {
 		return err
 	}
+	if hasGolangMigrateFiles(dir) {
+		defer printNotes(command, "This directory has .up.sql files, but golang-migrate ignores the exported ones, which are for goose. "+
+			`If you use golang-migrate, delete the exported files, and save the output of "idempotency migrate sql" as your next .up.sql file.`)
+	}
 	out := command.OutOrStdout()
 	dialect := cmp.Or(m.dialect, m.defaultDialect())
 	if len(written) == 0 {
@@ -550,4 +489,9 @@ func (m *migrator) export(command *cobra.Command, args []string) error {
 		printNotes(command, "If you use another database, delete these files and export again with --dialect.")
 	}
 	return err
+}
+
+func hasGolangMigrateFiles(dir string) bool {
+	entries, _ := os.ReadDir(dir) // The export has just read it.
+	return slices.ContainsFunc(entries, func(entry os.DirEntry) bool { return strings.HasSuffix(entry.Name(), ".up.sql") })
 }

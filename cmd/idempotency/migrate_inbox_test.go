@@ -2,10 +2,12 @@ package main
 
 import (
 	"bytes"
+	"crypto/rand"
 	"strings"
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
 func TestMigrateWithInbox(t *testing.T) {
@@ -40,6 +42,46 @@ func TestMigrateWithInbox(t *testing.T) {
 			{"", "migrate export " + dir, 0, "Wrote"},
 			{"", "migrate export --inbox " + dir, 0, "Wrote " + perDatabase(t, "3", "2", "2") + " migrations|_add_inbox_ordering_keys.sql|_create_idempotency_keys_inbox.sql"},
 			{"", "migrate export --inbox " + dir, 0, "No files written"},
+		})
+	})
+}
+
+func TestMigrateReportsThatOrderingKeysAreMissing(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).FirstInboxDSN(t)
+		const note = "Ordering keys are unavailable"
+		runSteps(t, dsn, []step{
+			{"", "migrate validate --inbox --strict", 0, "is valid.\n" + note},
+			{"", "migrate validate --inbox --json", 0, `"warnings": []|` + note},
+			{"", "migrate up --strict", 0, "is up to date"},
+		})
+
+		writer := testsql.Open(t, dsn).Begin()
+		defer writer.Rollback()
+		if err := writer.Exec("DELETE FROM idempotency_keys_inbox").Error; err != nil {
+			t.Fatal(err)
+		}
+		user := rand.Text()
+		testsql.Exec(t, dsn, perDatabase(t, "", "CREATE USER '"+user+"'@localhost; GRANT SELECT ON * TO '"+user+"'@localhost", ""))
+		restricted := perDatabase(t,
+			dsn+"&statement_timeout=2s",
+			strings.Replace(dsn, "root", user, 1),
+			strings.Replace(dsn, "busy_timeout(20000)", "busy_timeout(100)", 1))
+		cause := "migration 1002 failed|still pending|" + perDatabase(t, "statement timeout", "ALTER command denied", "database is locked")
+		runSteps(t, restricted, []step{
+			{"", "migrate up --inbox", 0, cause},
+			{"", "migrate up --inbox --strict", 2, cause + "|the schema is incomplete"},
+		})
+		writer.Rollback()
+
+		runSteps(t, dsn, []step{{"", "migrate up --inbox --strict", 0, "idempotency_keys_inbox is up to date"}})
+		var out, notes bytes.Buffer
+		if status := run(t.Context(), []string{"migrate", "validate", "--inbox", "--dsn", dsn}, &out, &notes); status != 0 || notes.Len() > 0 {
+			t.Errorf("got status %d and %q, want 0 and no note", status, &notes)
+		}
+		runSteps(t, dsn, []step{
+			{"ALTER TABLE idempotency_keys_inbox DROP COLUMN held_until", "migrate up --inbox --strict", 2, "a column for ordering keys is missing"},
 		})
 	})
 }

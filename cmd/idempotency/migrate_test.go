@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"crypto/rand"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -67,6 +68,7 @@ func TestValidateWarnsAboutAnIncompleteSchema(t *testing.T) {
 			{dropIndex(t, "idempotency_keys_failures", "idx_idempotency_keys_failed_at"), "migrate validate --strict", 2, "(last_at"},
 			{"DROP TABLE idempotency_keys_failures", "migrate validate", 0, "warning: table idempotency_keys_failures is missing"},
 			{"", "migrate up", 0, "warning: table idempotency_keys_failures is missing"},
+			{"", "migrate up --strict", 2, "warning: table idempotency_keys_failures is missing"},
 			{"", "migrate validate --strict --json", 2, `"ok": false|idempotency_keys_failures is missing`},
 		})
 	})
@@ -171,6 +173,7 @@ func TestMigrateWithASchemaPerTenant(t *testing.T) {
 		const warning = "warning: ambiguous search path|--schema-per-tenant"
 		runSteps(t, dsn, []step{
 			{setPath, "migrate up", 0, warning},
+			{"", "migrate up --strict", 0, warning},
 			{"", "migrate validate --strict", 0, warning},
 			{"", "migrate validate --strict --json --table public.idempotency_keys", 0, `"warnings": []`},
 			{"", "migrate validate --schema-per-tenant", 2, "does not exist"},
@@ -191,4 +194,32 @@ func TestMigrateUpReportsAMigrationThatItMayNotApply(t *testing.T) {
 		runSteps(t, dsn, []step{{"GRANT SELECT ON * TO '" + user + "'@localhost", "migrate down --yes", 0, ""}})
 		runSteps(t, strings.Replace(dsn, "root", user, 1), []step{{"", "migrate up", 0, "still pending|idempotency_keys_failures is missing"}})
 	}, testdb.MySQL)
+}
+
+func TestMigrateUpReportsAFailedIndexBuild(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, "DROP INDEX idx_idempotency_keys_expires_at")
+		holdTransaction(t, dsn, "DELETE FROM idempotency_keys")
+		runSteps(t, dsn+"&lock_timeout=100ms", []step{
+			{"", "migrate up", 0, "lock timeout"},
+			{"", "migrate up --strict", 2, "lock timeout|the schema is incomplete"},
+		})
+	}, testdb.PostgreSQL)
+}
+
+func TestExportPointsGolangMigrateUsersToTheScript(t *testing.T) {
+	t.Parallel()
+	for existing, wantNote := range map[string]bool{"000001_init.up.sql": true, "00001_setup.sql": false} {
+		dir := t.TempDir()
+		if err := os.WriteFile(filepath.Join(dir, existing), nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		var out, notes bytes.Buffer
+		status := run(t.Context(), []string{"migrate", "export", dir, "--dialect", "postgres"}, &out, &notes)
+		if status != 0 || strings.Contains(notes.String(), "idempotency migrate sql") != wantNote {
+			t.Errorf("with %s: got status %d and %q, want 0 and a note: %t", existing, status, &notes, wantNote)
+		}
+	}
 }

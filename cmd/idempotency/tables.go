@@ -30,7 +30,7 @@ func (a *application) requireReadableInbox(ctx context.Context) error {
 		return err
 	}
 	const format = "there are no pending messages or dead letters, because the inbox table %s does not exist. " +
-		`If the application uses package inbox, check --dsn and --table, or run "idempotency migrate up --inbox". ` +
+		"If the application uses package inbox, check --dsn and --table, or " + store.InboxMigrateHint + ". " +
 		`For failures outside the inbox, run "idempotency list --failed"`
 	return store.Mark(fmt.Errorf(format, a.table.Inbox()), store.ErrSchema)
 }
