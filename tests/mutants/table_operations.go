@@ -116,6 +116,22 @@ var operationsMutants = []mutant{
 		tests: []string{"TestUpKeepsAndReportsATableInALaterSchema"},
 	},
 	{
+		name:  "migration-runs-although-its-result-exists",
+		file:  "migrations/apply.go",
+		old:   "t.backend.resultCondition(m.version)",
+		new:   `"false"`,
+		pkg:   "tests",
+		tests: []string{"TestMigrationsWhoseResultsExistAreOnlyRecorded"},
+	},
+	{
+		name:  "optional-migration-uses-up-the-deadline",
+		file:  "migrations/apply.go",
+		old:   "deadline.Add(-reserve)",
+		new:   "deadline.Add(reserve)",
+		pkg:   "tests",
+		tests: []string{"TestServiceWithADeadlineStartsDuringABackup"},
+	},
+	{
 		name:  "migrations-are-not-serialized",
 		file:  "migrations/postgres.go",
 		old:   "SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);",
