@@ -76,7 +76,7 @@ func (b *postgresBackend) applyIfPendingSQL(m migration) string {
 	if next := m.version + 1; b.isConcurrent(next) { // In a script, only m can give a small table those indexes.
 		resultExists = allOf(resultExists, b.resultCondition(next))
 	}
-	isPending := fmt.Sprintf("NOT EXISTS (SELECT 1 FROM %s WHERE version_id = %d)", b.versionTable.Quoted(), m.version)
+	isPending := "NOT " + b.recordedCondition(m.version)
 	return fmt.Sprintf(format, isPending, "IF NOT ("+resultExists+") THEN\n"+m.up+"END IF;\n"+b.recordVersionSQL(m.version))
 }
 

@@ -31,11 +31,16 @@ func (commonVersionQueries) GetLatestVersion(name string) string {
 
 // isRecorded reports whether the version table has a version. It fails if that table does not exist.
 func (t *target) isRecorded(ctx context.Context, db *sql.DB, version int64) (recorded bool, err error) {
-	query := fmt.Sprintf("SELECT EXISTS (SELECT 1 FROM %s WHERE version_id = %d)", t.quoteTable(t.versionTable), version)
+	query := "SELECT " + t.recordedCondition(version)
 	if err := db.QueryRowContext(ctx, query).Scan(&recorded); err != nil {
 		return false, fmt.Errorf("read the applied versions: %w", err)
 	}
 	return recorded, nil
+}
+
+// recordedCondition is isRecorded as SQL.
+func (t *target) recordedCondition(version int64) string {
+	return fmt.Sprintf("EXISTS (SELECT 1 FROM %s WHERE version_id = %d)", t.quoteTable(t.versionTable), version)
 }
 
 // readHasVersions sets t.hasVersions. It fails if the version table does not exist.
