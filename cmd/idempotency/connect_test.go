@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/url"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -15,6 +16,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
@@ -65,6 +67,21 @@ func TestConnectionErrorStartsWithTheCause(t *testing.T) {
 	missing := fmt.Sprintf("host='%s' port=%d user='%s' password='%s' dbname=missing sslmode=prefer",
 		config.Host, config.Port, config.User, config.Password)
 	runLookups(t, missing, []lookupCase{{args: words("stats"), status: 1, want: words("3D000"), unwanted: words("TLS")}})
+}
+
+func TestPostgreSQLURLWithUnescapedValues(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	database := gormtest.DSN(t)
+	testsql.Exec(t, database, "CREATE SCHEMA app; ALTER TABLE idempotency_keys SET SCHEMA app")
+	config, err := pgx.ParseConfig(database)
+	if err != nil {
+		t.Fatal(err)
+	}
+	plain := fmt.Sprintf("postgres://%s@/%s?host=%s&port=%d",
+		url.UserPassword(config.User, config.Password), config.Database, url.PathEscape(config.Host), config.Port)
+	runLookups(t, plain, []lookupCase{{args: words("sweep"), status: 2, want: []string{"does not exist"}}})
+	runLookups(t, plain+"&options=-c search_path=app&application_name=my app", []lookupCase{{args: words("sweep"), status: 0}})
 }
 
 func TestPostgreSQLDSNWithThePortOfMySQL(t *testing.T) {
