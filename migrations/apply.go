@@ -18,7 +18,7 @@ const (
 	slowStep = 5 * time.Second
 
 	// startupReserve is how much of its deadline an optional step leaves to the caller.
-	startupReserve = 5 * time.Second
+	startupReserve = 2 * time.Second
 )
 
 var errPartlyApplied = errors.New(`only some of its columns and indexes exist: add the others as in "idempotency migrate sql --inbox"`)
@@ -56,7 +56,7 @@ func (t *target) applyOptional(ctx context.Context, db *sql.DB, o options) error
 		}
 		switch {
 		case errors.Is(err, errOtherBuilder):
-			o.inform(ctx, err.Error())
+			o.inform(ctx, errOtherBuilder.Error()+", so this run skips them; let it finish before you repair an index")
 		case m.concurrent:
 			o.warn(ctx, "deliveries work, but an index may be missing until you migrate again: "+err.Error())
 		case timedOut, errors.Is(err, errPartlyApplied), t.backend.isPermissionDenied(err):

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/pressly/goose/v3"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Up detects the database, applies the pending migrations, and validates the table. Call it at startup, or in a job
@@ -27,16 +29,17 @@ import (
 //   - On PostgreSQL, the index of a large table is built last, outside a transaction. That takes about a minute for ten
 //     million keys, and waits for any backup or long query in the database.
 //   - With [WithInbox], the columns that only ordering keys need are omitted if the role may not add them, a timeout
-//     expires, or another transaction keeps the inbox table for about 15 seconds.
+//     expires, or another transaction keeps the inbox table for 15 to 20 seconds.
 //
-// At startup, give ctx a deadline. An optional step ends five seconds before it, or after half of the remaining time if
+// At startup, give ctx a deadline. An optional step ends two seconds before it, or after half of the remaining time if
 // that is later. Any step that takes five seconds is logged.
 //
 // Up also logs a warning and succeeds if PostgreSQL's search path may select a table that other tenants share (see
 // [WithSchemaPerTenant]), or if the role may not create MySQL's failures table, which deliveries do not need.
 //
 // Several processes may call Up concurrently. For a required migration, it waits for the others for as long as ctx and
-// the role's lock_timeout and statement_timeout allow. One process builds the indexes, and the others do not wait for it.
+// the role's lock_timeout and statement_timeout allow. If another process is building the indexes, Up skips them,
+// unless either pool is limited to one connection.
 //
 // If a migration fails, it is rolled back, earlier ones stay applied, and the next Up resumes with it. MySQL cannot roll
 // back CREATE TABLE, so the next Up may find that table and adopt it. If ctx has ended, the error wraps ctx.Err(). An
@@ -113,11 +116,15 @@ func (t *target) checkMigrated(ctx context.Context, db *sql.DB) error {
 	if err := t.backend.checkLayout(); err != nil {
 		return err
 	}
-	if err := t.backend.checkSchema(ctx, db); err != nil && !t.backend.isTriggerWarning(err) {
+	err := t.backend.checkSchema(ctx, db)
+	switch {
+	case t.backend.isTriggerWarning(err):
+		return nil
+	case errors.Is(err, store.ErrSchema):
 		return fmt.Errorf("every migration is recorded as applied in %[1]s, but %[2]w; if the table was dropped, "+
 			"drop %[1]s too and rerun the migrations", t.versionTable, err)
 	}
-	return nil
+	return err
 }
 
 // Down rolls back the newest applied migration, if there is one. It is meant for development.

@@ -87,12 +87,33 @@ func (*postgresBackend) execScript(ctx context.Context, q store.Querier, script 
 	return err
 }
 
-// applyWithTimeout counts the wait for the migration lock too, so that the waits of concurrent runs do not add up.
+// applyWithTimeout keeps the waits of concurrent runs from adding up under the migration lock. The first run for a table
+// waits as its file specifies. The others also count their wait for the lock, and give up soon after it.
 func (b *postgresBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error {
-	const timeout = 20 * time.Second // The file for ordering keys retries for 15 seconds.
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	const (
+		firstRunQuery   = "SELECT pg_catalog.pg_try_advisory_xact_lock(pg_catalog.hashtextextended($1::text, 8295383109394550928))"
+		laterRunTimeout = 20 * time.Second // The file for ordering keys retries for 15 seconds.
+	)
+	tx, err := db.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadCommitted})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = tx.Rollback() }()
+	var isFirst bool
+	if err := tx.QueryRowContext(ctx, firstRunQuery, b.versionTable.Quoted()).Scan(&isFirst); err != nil {
+		return err
+	}
+	if isFirst {
+		return b.commitMigration(ctx, tx, m)
+	}
+
+	limited, cancel := context.WithTimeout(ctx, laterRunTimeout)
 	defer cancel()
-	return store.WithContextError(ctx, b.apply(ctx, db, m))
+	err = b.commitMigration(limited, tx, m)
+	if err != nil && limited.Err() != nil {
+		return fmt.Errorf("gave up after waiting behind another process's attempt: %w", limited.Err())
+	}
+	return err
 }
 
 func (b *postgresBackend) checkSchema(ctx context.Context, db *sql.DB) error {

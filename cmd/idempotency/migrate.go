@@ -377,7 +377,7 @@ Exit codes:
 				}
 				if !hasOrdering {
 					defer printNotes(command, "Ordering keys are unavailable, because the inbox lacks their migration. "+
-						"To use them, "+store.InboxMigrateHint+".")
+						"To use them, "+store.InboxMigrateHint+`. For other tools, see "idempotency migrate sql --inbox".`)
 				}
 			}
 			if m.strict && slices.ContainsFunc(warnings, isAboutMissingPart) {

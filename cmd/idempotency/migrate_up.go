@@ -25,8 +25,9 @@ func (m *migrator) newUp() *cobra.Command {
 every deploy, and from several processes concurrently.
 
 If the tables are usable, an index or the inbox's columns for ordering keys may
-be left to a later run, for example during a backup. The cause is printed. With
---strict, that is a failure, even if another process is building the index.
+be left to a later run. The cause is printed. With --strict, that is a failure,
+even if another process is building the index. On PostgreSQL, an index build
+waits for a running backup, unless the DSN sets lock_timeout.
 
 Exit codes:
   0  the schema is usable
