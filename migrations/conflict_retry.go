@@ -2,6 +2,7 @@ package migrations
 
 import (
 	"context"
+	"database/sql"
 	"math/rand/v2"
 	"time"
 
@@ -18,10 +19,11 @@ const (
 
 // retryConflicts repeats attempt while it loses to a concurrent run. No lock spans the nodes of a MySQL cluster, so the
 // server rolls one of two runs back instead of serializing them.
-func retryConflicts(ctx context.Context, attempt func() error) error {
+func retryConflicts(ctx context.Context, db *sql.DB, attempt func() error) error {
 	for retries := 0; ; retries++ {
 		err := attempt()
-		if !isMySQLConflict(err) || retries == maxConflictRetries {
+		lost := isMySQLConflict(err) || isInterruptedByGalera(ctx, db, err)
+		if !lost || retries == maxConflictRetries {
 			return err
 		}
 		select {

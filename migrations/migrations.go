@@ -48,7 +48,7 @@ import (
 func Up(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer wrapErrorContext(ctx, &err, "migrate up")
 	o := newOptions(opts)
-	return retryConflicts(ctx, func() error { return up(ctx, db, o) })
+	return retryConflicts(ctx, db, func() error { return up(ctx, db, o) })
 }
 
 // up is one attempt of [Up].

@@ -87,6 +87,17 @@ func (mysqlBackend) failIf(query, message string) string {
 // isMySQLConflict reports whether MySQL or MariaDB rolled a transaction back in favour of a concurrent one.
 func isMySQLConflict(err error) bool { return mysql.Dialect{}.IsConflict(err) }
 
+// isInterruptedByGalera reports whether a statement gave way to another run's ALTER TABLE. On other servers, this error
+// means that an operator has killed the statement, which must not be repeated.
+func isInterruptedByGalera(ctx context.Context, db *sql.DB, err error) bool {
+	if !strings.Contains(fmt.Sprint(err), "Error 1317") { // ER_QUERY_INTERRUPTED
+		return false
+	}
+	var isGalera bool
+	_ = db.QueryRowContext(ctx, "SELECT @@wsrep_on + 0").Scan(&isGalera) // MySQL lacks the variable.
+	return isGalera
+}
+
 // isMySQLAlterConflict reports whether an ALTER TABLE gave up on a lock, or another session made the same change first.
 func isMySQLAlterConflict(err error) bool {
 	const (

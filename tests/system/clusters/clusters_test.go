@@ -17,6 +17,7 @@ func TestGalera(t *testing.T) {
 	t.Parallel()
 	c := start(t, mysqlserver.StartGalera)
 	runWithManyWriters(t, c)
+	c.run(t, "concurrent migrations of the inbox", testConcurrentInboxMigrations)
 	c.run(t, "call in a transaction loses a conflict", testJoinedCallLoses)
 	c.run(t, "call in a transaction after a conflict", testJoinedCallAfterConflict)
 	c.run(t, "duplicates in transactions", testJoinedDuplicates)

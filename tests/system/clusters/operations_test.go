@@ -17,18 +17,26 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-func testConcurrentMigrations(t *testing.T, c cluster) {
+func testConcurrentMigrations(t *testing.T, c cluster) { migrateOnAllNodes(t, c) }
+
+// Group Replication does not support an ALTER TABLE from several members.
+func testConcurrentInboxMigrations(t *testing.T, c cluster) {
+	migrateOnAllNodes(t, c, migrations.WithInbox())
+}
+
+func migrateOnAllNodes(t *testing.T, c cluster, opts ...migrations.Option) {
+	t.Helper()
 	for range 6 {
 		nodes := c.connect(t, idempotency.Config{})
 		onEachNode(slices.Concat(nodes, nodes), func(_ int, db *gorm.DB) {
-			if err := migrations.Up(t.Context(), poolOf(t, db)); err != nil {
+			if err := migrations.Up(t.Context(), poolOf(t, db), opts...); err != nil {
 				t.Error(err)
 			}
 		})
 		catchUp(t, nodes...)
 		for _, db := range nodes {
-			requireNoError(t, migrations.Validate(t.Context(), poolOf(t, db)))
-			statuses, err := migrations.Status(t.Context(), poolOf(t, db))
+			requireNoError(t, migrations.Validate(t.Context(), poolOf(t, db), opts...))
+			statuses, err := migrations.Status(t.Context(), poolOf(t, db), opts...)
 			requireNoError(t, err)
 			for _, status := range statuses {
 				if !status.Applied() {
