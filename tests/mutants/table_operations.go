@@ -230,7 +230,7 @@ var operationsMutants = []mutant{
 	{
 		name:  "strict-ignores-warnings",
 		file:  "cmd/idempotency/migrate.go",
-		old:   "if strict && slices.ContainsFunc(warnings, isAboutMissingPart) {",
+		old:   "if m.strict && slices.ContainsFunc(warnings, isAboutMissingPart) {",
 		new:   "if false {",
 		pkg:   "cmd/idempotency",
 		tests: []string{"TestValidateWarnsAboutAnIncompleteSchema"},
