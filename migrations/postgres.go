@@ -88,10 +88,12 @@ func (*postgresBackend) execScript(ctx context.Context, q store.Querier, script 
 }
 
 // applyWithTimeout keeps the waits of concurrent runs from adding up under the migration lock. The first run for a table
-// waits as its file specifies. The others also count their wait for the lock, and give up soon after it.
+// waits as its file specifies. The others wait for that run, and then try for the rest of their time.
 func (b *postgresBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error {
 	const (
-		firstRunQuery   = "SELECT pg_catalog.pg_try_advisory_xact_lock(pg_catalog.hashtextextended($1::text, 8295383109394550928))"
+		tableLock       = "pg_catalog.hashtextextended($1::text, 8295383109394550928)"
+		firstRunQuery   = "SELECT pg_catalog.pg_try_advisory_xact_lock(" + tableLock + ")"
+		waitForFirstRun = "SELECT pg_catalog.pg_advisory_xact_lock_shared(" + tableLock + ")"
 		laterRunTimeout = 20 * time.Second // The file for ordering keys retries for 15 seconds.
 	)
 	tx, err := db.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadCommitted})
@@ -109,7 +111,10 @@ func (b *postgresBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m mi
 
 	limited, cancel := context.WithTimeout(ctx, laterRunTimeout)
 	defer cancel()
-	err = b.commitMigration(limited, tx, m)
+	_, err = tx.ExecContext(limited, waitForFirstRun, b.versionTable.Quoted())
+	if err == nil {
+		err = b.commitMigration(limited, tx, m)
+	}
 	if err != nil && limited.Err() != nil {
 		return fmt.Errorf("gave up after waiting behind another process's attempt: %w", limited.Err())
 	}
