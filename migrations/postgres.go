@@ -91,9 +91,9 @@ func (*postgresBackend) execScript(ctx context.Context, q store.Querier, script 
 // waits as its file specifies. The others wait for that run, and then try for the rest of their time.
 func (b *postgresBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error {
 	const (
-		tableLock       = "pg_catalog.hashtextextended($1::text, 8295383109394550928)"
-		firstRunQuery   = "SELECT pg_catalog.pg_try_advisory_xact_lock(" + tableLock + ")"
-		waitForFirstRun = "SELECT pg_catalog.pg_advisory_xact_lock_shared(" + tableLock + ")"
+		lockNumber      = "pg_catalog.hashtextextended($1::text, 8295383109394550928)"
+		firstRunQuery   = "SELECT pg_catalog.pg_try_advisory_xact_lock(" + lockNumber + ")"
+		waitForFirstRun = "SELECT pg_catalog.pg_advisory_xact_lock(" + lockNumber + ")"
 		laterRunTimeout = 20 * time.Second // The file for ordering keys retries for 15 seconds.
 	)
 	tx, err := db.BeginTx(ctx, &sql.TxOptions{Isolation: sql.LevelReadCommitted})

@@ -45,7 +45,8 @@ func (sqliteBackend) isPermissionDenied(error) bool { return false }
 func (sqliteBackend) isTimeout(err error) bool { return sqlite.IsLocked(err) }
 
 // isSQLiteDuplicateColumn takes the place of ADD COLUMN IF NOT EXISTS, so that Up can complete a migration that was
-// partly applied by hand. The transaction continues after this error.
+// partly applied by hand. The transaction continues after this error. MySQL's message has no colon, and must not
+// match: its statement adds several columns.
 func isSQLiteDuplicateColumn(err error) bool {
 	return strings.Contains(err.Error(), "duplicate column name: ")
 }

@@ -139,7 +139,7 @@ func TestEveryReplicaGetsOrderingKeysOnABusyInbox(t *testing.T) {
 				for ctx.Err() == nil {
 					tx := i.db.Begin()
 					assertNoError(t, tx.Exec(writeInbox).Error)
-					time.Sleep(30 * time.Millisecond)
+					time.Sleep(30 * time.Millisecond) // The producers' transactions must overlap.
 					assertNoError(t, tx.Commit().Error)
 					time.Sleep(perDatabase[time.Duration]{sqlite: 200 * time.Millisecond}.of(t)) // Its writers do not queue.
 				}

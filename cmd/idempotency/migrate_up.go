@@ -36,7 +36,7 @@ Exit codes:
      with --strict, a migration is pending, or "validate --strict" would fail`,
 		Example: `  idempotency migrate up --dsn postgres://user@localhost:5432/shop
 
-  # In a pipeline, fail if anything is left undone
+  # In a pipeline, fail if the schema is still incomplete
   idempotency migrate up --strict
 
   # Create a SQLite file
@@ -57,7 +57,7 @@ Exit codes:
 		RunE: m.withDB(m.up),
 	}
 	command.Flags().BoolVar(&create, "create", false, "create the SQLite file if it does not exist")
-	command.Flags().BoolVar(&m.strict, "strict", false, "fail if anything is left undone")
+	command.Flags().BoolVar(&m.strict, "strict", false, "fail if the schema is still incomplete")
 	m.addPartitionsFlag(command)
 	m.addVersionTableFlag(command)
 	m.addSchemaPerTenantFlag(command)
@@ -85,7 +85,7 @@ func (m *migrator) up(command *cobra.Command, _ []string, db *gorm.DB) error {
 	return nil
 }
 
-// printOutcome prints what migrations.Up has left undone, and reports whether that is nothing.
+// printOutcome prints the state of the schema after migrations.Up, and reports whether it is complete.
 func (m *migrator) printOutcome(command *cobra.Command, pool *sql.DB) (complete bool, err error) {
 	statuses, err := migrations.Status(command.Context(), pool, m.options(command)...)
 	if err != nil {
