@@ -3,6 +3,7 @@ package triage
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -71,6 +72,11 @@ func (o Order) HeldBackText() string {
 
 // WaitsForKey returns the key of the event in WaitsFor.
 func (e Event) WaitsForKey() store.Key { return store.Key{Source: e.Key.Source, EventID: e.WaitsFor} }
+
+// LacksOrderingKey reports that the message is a webhook whose ordering key could not be stored. A retry runs it without order.
+func (e Event) LacksOrderingKey() bool {
+	return e.OrderingKey == "" && strings.HasPrefix(strings.TrimPrefix(e.Error, store.CancelPrefix), store.NoOrderingKeyPrefix)
+}
 
 // resumeSequences lets the messages continue that some deleted dead letters have held back.
 func (t Triage) resumeSequences(ctx context.Context, letters []Event) error {

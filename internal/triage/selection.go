@@ -41,6 +41,9 @@ type Selection struct {
 	// IDContains is a part of the event ID.
 	IDContains string
 
+	// OrderingKey is compared byte for byte. Only messages have one.
+	OrderingKey string
+
 	// Since and Until limit the time of the last failure. Only Since is inclusive.
 	Since time.Time
 	Until time.Time
@@ -125,6 +128,8 @@ func (s Selection) matchesRest(event Event) bool {
 	case s.BodyHash != [32]byte{} && s.BodyHash != event.BodyHash:
 		return false
 	case !strings.Contains(event.Key.EventID, s.IDContains):
+		return false
+	case s.OrderingKey != "" && s.OrderingKey != event.OrderingKey:
 		return false
 	case s.Group != "" && s.Group != event.Group():
 		return false

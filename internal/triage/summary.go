@@ -61,6 +61,9 @@ type Summary struct {
 	// Ordered is the number of messages that have an ordering key.
 	Ordered int64
 
+	// Unordered is the number of messages for which [Event.LacksOrderingKey] is true.
+	Unordered int64
+
 	// RunningKeys has the keys of up to maxRunningKeys running messages.
 	RunningKeys []store.Key
 
@@ -202,6 +205,9 @@ func (s *summarizer) add(event Event) {
 	}
 	if event.OrderingKey != "" {
 		s.Ordered++
+	}
+	if event.LacksOrderingKey() {
+		s.Unordered++
 	}
 	if event.IsRunning() && len(s.RunningKeys) < maxRunningKeys {
 		s.RunningKeys = append(s.RunningKeys, event.Key)
