@@ -36,6 +36,10 @@ type InboxQueue interface {
 	// AddJoined is Add inside an existing transaction.
 	AddJoined(ctx context.Context, e Executor, message NewMessage) error
 
+	// AddDeadLetter stores a message as a dead letter. It leaves an existing row unchanged. The message must have no
+	// ordering key.
+	AddDeadLetter(ctx context.Context, e Executor, message NewMessage, lastError string) error
+
 	// Due returns, for each source, up to limit of the messages that have been due the longest. Its cost does not
 	// depend on the size of the table, or on its statistics. The result has no order.
 	// It omits a message if Reserve would have to wait for an open transaction that has added

@@ -1,11 +1,14 @@
 package triage
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/delivery/grace"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -37,10 +40,11 @@ func (t Triage) orderOf(ctx context.Context, message Event) (order Order, err er
 	if message.OrderingKey == "" {
 		return Order{}, nil
 	}
-	first, err := t.inbox.First(ctx, t.pool, message.sequence())
+	head, err := t.inbox.Head(ctx, t.pool, message.sequence(), 1)
 	if err != nil {
 		return Order{}, err
 	}
+	first := head.First()
 	hasLeftSequence := message.State == Dead && message.orderingPosition == 0
 	if first.HoldsBack(message.Key.EventID) && !message.IsRunning() && !hasLeftSequence {
 		order.WaitsFor = first.EventID
@@ -78,11 +82,119 @@ func (e Event) LacksOrderingKey() bool {
 	return e.OrderingKey == "" && strings.HasPrefix(strings.TrimPrefix(e.Error, store.CancelPrefix), store.NoOrderingKeyPrefix)
 }
 
-// resumeSequences lets the messages continue that some deleted dead letters have held back.
-func (t Triage) resumeSequences(ctx context.Context, letters []Event) error {
-	for _, sequence := range sequencesOf(letters) {
-		first, err := t.inbox.First(ctx, t.pool, sequence)
-		if first.IsHeld {
+// The reasons why [Triage.RetryLast] rejects an event.
+var (
+	ErrRunning    = errors.New("a worker is running it: try again when its attempt has ended")
+	ErrNotOrdered = errors.New("it has no place among the messages of an ordering key")
+	ErrNotFailed  = errors.New("it has not failed, or is already waiting for an earlier message")
+)
+
+// CheckRetryLast returns the reason why [Triage.RetryLast] would reject the event, or nil.
+func (r Record) CheckRetryLast() error {
+	hasFailed := func(message Event) bool { return message.orderingPosition != 0 && !message.FailedAt.IsZero() }
+	switch {
+	case r.Has(Running):
+		return ErrRunning
+	case len(sequencesOf(r.Messages)) == 0:
+		return ErrNotOrdered
+	case !slices.ContainsFunc(r.Messages, hasFailed):
+		return ErrNotFailed
+	}
+	return nil
+}
+
+// RetryLast moves a failed event to the end of its sequence, and then calls [Triage.Retry]. The selection must have a Source
+// and an EventID. All payloads of the event move together, because they share a position. If one of them needs
+// options.Force and that is not set, nothing changes.
+//
+// A message that is due only needs to be moved, and is counted as Due. After an interruption, RetryLast can be called again.
+func (t Triage) RetryLast(ctx context.Context, selection Selection, options RetryOptions) (Counts, error) {
+	messages, err := t.messagesOf(ctx, store.Key{Source: selection.Source, EventID: selection.EventID})
+	if err != nil {
+		return Counts{}, err
+	}
+	if err := (Record{Messages: messages}).CheckRetryLast(); err != nil {
+		return Counts{}, err
+	}
+	isSkipped := func(message Event) bool {
+		return message.Expired && (!options.Force || selection.expiredAfterCount(message))
+	}
+	found := SummaryOf(messages)
+	if slices.ContainsFunc(messages, isSkipped) {
+		return Counts{Expired: found.Expired}, nil
+	}
+	if options.Force { // Retry would do this too late, because the others run first.
+		if err := t.forceSequences(ctx, messages); err != nil {
+			return Counts{}, err
+		}
+	}
+	if err := t.makeWay(ctx, messages, func() error { return t.moveLast(ctx, messages) }); err != nil {
+		return Counts{}, err
+	}
+
+	// The operator has confirmed the event, which may have failed again since then.
+	done, err := t.Retry(ctx, Selection{Kinds: Retryable, Source: selection.Source, EventID: selection.EventID}, options)
+	if err == nil {
+		done.Due = max(found.Total()-done.Total()-done.Expired, 0)
+	}
+	return done, err
+}
+
+// moveLast moves the messages of one event.
+func (t Triage) moveLast(ctx context.Context, messages []Event) error {
+	for _, sequence := range sequencesOf(messages) {
+		moved, err := t.inbox.MoveLast(ctx, t.pool, sequence, messages[0].Key.EventID)
+		if err != nil {
+			return err
+		}
+		if moved < int64(len(eventIDsIn(sequence, messages))) {
+			return ErrRunning
+		}
+	}
+	return nil
+}
+
+const (
+	// fallbackHold is how soon a sequence continues if an operator's process is killed or loses the database.
+	fallbackHold = time.Minute
+
+	// resumeGrace is how long an interrupted action continues to resume its sequences.
+	resumeGrace = 5 * time.Second
+)
+
+// makeWay calls remove, which takes messages from their places, and resumes the messages that they have held back. Like a
+// worker, it shortens those holds first, because repeating an interrupted action would not find the sequences again.
+func (t Triage) makeWay(ctx context.Context, messages []Event, remove func() error) error {
+	sequences := sequencesOf(messages)
+	for _, sequence := range sequences {
+		if err := t.shortenHoldAfter(ctx, sequence, eventIDsIn(sequence, messages)); err != nil {
+			return err
+		}
+	}
+	err := remove() // It may have committed in spite of an error.
+	finishing := grace.New(ctx, resumeGrace)
+	defer finishing.End()
+	return cmp.Or(err, t.resumeSequences(finishing, sequences))
+}
+
+// shortenHoldAfter shortens the hold of the message that is first once some rows are gone. leaving has their event IDs.
+func (t Triage) shortenHoldAfter(ctx context.Context, sequence store.Sequence, leaving []string) error {
+	head, err := t.inbox.Head(ctx, t.pool, sequence, len(leaving)+1)
+	if err != nil {
+		return err
+	}
+	next := slices.DeleteFunc(head, func(m store.OrderedMessage) bool { return slices.Contains(leaving, m.EventID) }).First()
+	if !next.IsHeld {
+		return nil
+	}
+	return t.inbox.ShortenHold(ctx, t.pool, store.Key{Source: sequence.Source, EventID: next.EventID}, fallbackHold)
+}
+
+// resumeSequences makes the first message of each sequence due, if it is held.
+func (t Triage) resumeSequences(ctx context.Context, sequences []store.Sequence) error {
+	for _, sequence := range sequences {
+		head, err := t.inbox.Head(ctx, t.pool, sequence, 1)
+		if first := head.First(); err == nil && first.IsHeld {
 			err = t.inbox.Resume(ctx, t.pool, store.Key{Source: sequence.Source, EventID: first.EventID}, time.Time{})
 		}
 		if err != nil {
@@ -112,6 +224,17 @@ func sequencesOf(messages []Event) []store.Sequence {
 		}
 	}
 	return sequences
+}
+
+// eventIDsIn returns an event ID for each of the messages that has a position in a sequence.
+func eventIDsIn(sequence store.Sequence, messages []Event) []string {
+	var ids []string
+	for _, message := range messages {
+		if message.orderingPosition != 0 && message.sequence() == sequence {
+			ids = append(ids, message.Key.EventID)
+		}
+	}
+	return ids
 }
 
 func (e Event) sequence() store.Sequence {

@@ -21,8 +21,8 @@ var stressMutants = []mutant{
 	{
 		name:  "ordered-message-is-never-held",
 		file:  "inbox/ordering.go",
-		old:   "if isBehind {",
-		new:   "if isBehind && false {",
+		old:   "; isBehind {",
+		new:   "; isBehind && false {",
 		pkg:   "tests/system/storm",
 		tests: []string{"TestInboxUnderFaults"},
 	},

@@ -161,6 +161,19 @@ func (i inbox) addInTx(ctx context.Context, e store.Executor, message store.NewM
 	return err
 }
 
+// AddDeadLetter implements store.Inbox.
+func (i inbox) AddDeadLetter(ctx context.Context, e store.Executor, message store.NewMessage, lastError string) error {
+	if err := i.checkPacketLimit(ctx, e, message.Payload); err != nil {
+		return err
+	}
+	insert := "INSERT INTO " + i.Name + `
+  (event_id, source, body_hash, running, attempts, pauses, received_at, failed_at, safe_until, header, body, last_error)
+VALUES (?, ?, ?, FALSE, 0, 0, ` + now + `, ` + now + `, ` + expiry + `, ?, ?, ?)
+ON DUPLICATE KEY UPDATE attempts = attempts`
+	_, err := i.Write(ctx, e, insert, append(sqlbase.AddMessageArgs(message), lastError)...)
+	return i.WrapError("add a dead letter", err)
+}
+
 // erNoSuchIndex means that a statement names an index that the migrations have not created yet.
 const erNoSuchIndex errorNumber = 1176
 

@@ -88,6 +88,16 @@ func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.Ne
 	return i.WrapAddError(message, err)
 }
 
+// AddDeadLetter implements store.Inbox.
+func (i inbox) AddDeadLetter(ctx context.Context, e store.Executor, message store.NewMessage, lastError string) error {
+	insert := "INSERT INTO " + i.Name + `
+  (event_id, source, body_hash, running, attempts, pauses, received_at, failed_at, safe_until, header, body, last_error)
+VALUES (?, ?, ?, FALSE, 0, 0, ` + i.Now + `, ` + i.Now + `, ` + i.FromNow + `, COALESCE(?, X''), COALESCE(?, X''), ?)
+ON CONFLICT (event_id, source, body_hash) DO NOTHING`
+	_, err := i.Write(ctx, e, insert, append(sqlbase.AddMessageArgs(message), lastError)...)
+	return i.WrapError("add a dead letter", err)
+}
+
 // runUninterrupted is RunInTx, except that ctx interrupts no statement. A driver may discard a connection that it has
 // interrupted, so that stopping a worker would destroy an in-memory database.
 func (s *Store) runUninterrupted(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) error {

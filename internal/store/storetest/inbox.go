@@ -36,6 +36,7 @@ func inboxTests() []testCase {
 		{name: "Searches", run: withInbox(testInboxSearches)},
 		{name: "RetryAndDiscard", run: withInbox(testInboxRetryAndDiscard)},
 		{name: "Cancel", run: withInbox(testInboxCancel)},
+		{name: "AddDeadLetter", run: withInbox(testInboxAddDeadLetter)},
 		{name: "Positions", run: withInbox(testInboxPositions)},
 		{name: "HoldAndResume", run: withInbox(testInboxHoldAndResume)},
 		{name: "MissingTable", run: testInboxMissingTable},
