@@ -32,8 +32,15 @@ worker is in fact running, an external call may be made twice.
 A retried message keeps its place among those with its ordering key. --force
 also covers the expired messages that it holds back.
 
+--last moves one failed event to the end of its ordering key, so that the others
+run first. Use it if the event needs one that arrived after it. It rejects a
+running event, even with --force.
+
+A webhook that was stored without its ordering key is retried without order.
+
 If the workers are slower than --rate, new messages of the same source wait
 behind the retried ones. To change the rate of an earlier retry, repeat it.
+--rate does not limit the messages that the retried ones have held back.
 
 The exit code is 1 if no message matches, or if one needs --force.
 
@@ -48,6 +55,7 @@ type retryCommand struct {
 	selector
 
 	force bool
+	last  bool
 	rate  int
 }
 
@@ -65,14 +73,18 @@ func newRetry(stdout io.Writer) *cobra.Command {
   idempotency retry --since 2h --error "nil pointer" --dry-run
   idempotency retry --since 2h --error "nil pointer"
 
+  # Let the other messages of an ordering key run first
+  idempotency retry stripe evt_1Paid --last
+
   # In a script
   idempotency retry --source github --yes --json`,
 		RunE: r.withDB(r.run),
 	}
 	r.addSelectionFlags(command)
-	command.Args = cobra.MatchAll(command.Args, r.checkRate)
+	command.Args = cobra.MatchAll(r.checkLast, command.Args, r.checkRate)
 	flags := command.Flags()
 	flags.BoolVar(&r.force, "force", false, "also retry messages whose keys may have expired, or one running event")
+	flags.BoolVar(&r.last, "last", false, "move one failed event to the end of its ordering key")
 	flags.IntVar(&r.rate, "rate", triage.DefaultRate, "schedule `N` messages per second, or with 0 all immediately")
 	return command
 }
@@ -80,6 +92,13 @@ func newRetry(stdout io.Writer) *cobra.Command {
 func (r *retryCommand) checkRate(*cobra.Command, []string) error {
 	if r.rate < 0 {
 		return errors.New("--rate must not be negative")
+	}
+	return nil
+}
+
+func (r *retryCommand) checkLast(_ *cobra.Command, args []string) error {
+	if r.last && len(args) == 0 {
+		return errors.New(`--last requires one event, as in "idempotency retry SOURCE ID --last"`)
 	}
 	return nil
 }
@@ -118,17 +137,25 @@ func (r *retryCommand) plan(command *cobra.Command, args []string, db *gorm.DB) 
 	if err != nil {
 		return retryPlan{}, err
 	}
+	messages, err := r.count(command, t, r.kindsOf(t))
+	return retryPlan{target: t, messages: messages, failures: failures.Failures}, err
+}
+
+// kindsOf returns the kinds of a target's messages that the command changes.
+func (r *retryCommand) kindsOf(t target) triage.Kinds {
 	kinds := triage.Retryable
-	if r.force && t.event != nil {
+	switch {
+	case t.event == nil:
+		return kinds
+	case r.last:
+		return triage.DeadLetters | triage.AllPending
+	case r.force:
 		kinds |= triage.Running
 	}
-	if t.event != nil {
-		if _, hasPredecessor := heldMessage(*t.event); !hasPredecessor { // A killed worker may not have resumed the key.
-			kinds |= triage.Held
-		}
+	if _, hasPredecessor := heldMessage(*t.event); !hasPredecessor { // A killed worker may not have resumed the key.
+		kinds |= triage.Held
 	}
-	messages, err := r.count(command, t, kinds)
-	return retryPlan{target: t, messages: messages, failures: failures.Failures}, err
+	return kinds
 }
 
 // apply prints the plan, and carries it out once it is confirmed. It returns what it has changed and skipped, also with an
@@ -137,6 +164,11 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 	matched := plan.messages.Total()
 	if matched == 0 {
 		return triage.Counts{}, r.nothingToRetry(command.Context(), plan)
+	}
+	if r.last {
+		if err := plan.event.CheckRetryLast(); err != nil {
+			return triage.Counts{}, fmt.Errorf("nothing was changed: %w", cannotMove(*plan.event, err))
+		}
 	}
 	r.printMatches(command, plan.messages, describeCounts(plan.messages.Counts))
 	printNotes(command, r.planNotes(plan)...)
@@ -160,7 +192,7 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 
 	done, err := r.retry(command, plan)
 	if err != nil {
-		return done, stoppedEarly(err, done.Total(), "retried at least "+describeCounts(done))
+		return done, err
 	}
 	r.printResultf(command, "Retried %s.", describeCounts(done))
 	printNotes(command, changedMeanwhileNote(matched, done.Total()+done.Expired))
@@ -172,15 +204,37 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 }
 
 func (r *retryCommand) retry(command *cobra.Command, plan retryPlan) (triage.Counts, error) {
+	if r.last {
+		return r.retryLast(command, plan)
+	}
 	progress := newProgressLine(command.ErrOrStderr())
 	defer progress.clear()
-	return r.triage.Retry(command.Context(), plan.messages.Confirmed, triage.RetryOptions{
+	done, err := r.triage.Retry(command.Context(), plan.messages.Confirmed, triage.RetryOptions{
 		Force: r.force,
 		Rate:  r.rate,
 		Progress: func(done triage.Counts) {
 			progress.showPart("Retrying", done.Total()+done.Expired, plan.messages.Total())
 		},
 	})
+	if err != nil {
+		return done, stoppedEarly(err, done.Total(), "retried at least "+describeCounts(done))
+	}
+	return done, nil
+}
+
+func (r *retryCommand) retryLast(command *cobra.Command, plan retryPlan) (triage.Counts, error) {
+	done, err := r.triage.RetryLast(command.Context(), plan.messages.Confirmed, triage.RetryOptions{Force: r.force})
+	if err != nil {
+		return done, cannotMove(*plan.event, err)
+	}
+	if done.Total() > 0 {
+		r.printResultf(command, "Moved the event to the end of its ordering key.")
+	}
+	return done, nil
+}
+
+func cannotMove(event triage.Record, cause error) error {
+	return fmt.Errorf("cannot retry %v with --last: %w", event.Key, cause)
 }
 
 // planNotes describes the matches for which a retry does not do what the user may expect.
@@ -202,6 +256,22 @@ func (r *retryCommand) planNotes(plan retryPlan) []string {
 	if r.force && plan.messages.Expired > 0 {
 		notes = append(notes, fmt.Sprintf("--force includes %s whose key may have expired. If such an event has been processed, it is processed again.",
 			quantity(plan.messages.Expired, "message")))
+	}
+	return append(notes, r.orderNotes(plan)...)
+}
+
+// orderNotes describes what ordering keys mean for a retry.
+func (r *retryCommand) orderNotes(plan retryPlan) []string {
+	var notes []string
+	switch {
+	case r.last:
+		notes = append(notes, "--last changes the order: this event runs after all other messages that its ordering key has now.")
+	case plan.messages.Ordered > 0 && r.rate > 0:
+		notes = append(notes, "--rate does not limit held messages. They follow a retried message as fast as the workers can process them.")
+	}
+	if unordered := plan.messages.Unordered; unordered > 0 {
+		notes = append(notes, "This runs "+quantity(unordered, "message")+" without order, because no ordering key was stored. "+
+			"To process such an event with its key, fix the cause and have the provider redeliver it instead.")
 	}
 	if r.force && plan.messages.Ordered > 0 {
 		notes = append(notes, "--force also covers the pending messages with the same ordering keys, if they have expired.")
@@ -315,11 +385,15 @@ type retryCounts struct {
 	Running int64 `json:"running_messages,omitempty"`
 }
 
+func retryCountsOf(counts triage.Counts) retryCounts {
+	return retryCounts{Dead: counts.Dead, Waiting: counts.Waiting + counts.Due + counts.Held, Running: counts.Running}
+}
+
 func (r *retryCommand) result(ctx context.Context, plan retryPlan, done triage.Counts, err error) retryResult {
 	return retryResult{
 		outcome:        r.outcomeOf(ctx, plan.messages, err),
-		Matched:        retryCounts{Dead: plan.messages.Dead, Waiting: plan.messages.Waiting + plan.messages.Held, Running: plan.messages.Running},
-		Retried:        retryCounts{Dead: done.Dead, Waiting: done.Waiting + done.Held, Running: done.Running},
+		Matched:        retryCountsOf(plan.messages.Counts),
+		Retried:        retryCountsOf(done),
 		SkippedExpired: done.Expired,
 		WithoutPayload: plan.failures,
 		SpreadSeconds:  triage.Spread(done.Total(), r.rate).Seconds(),

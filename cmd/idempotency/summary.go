@@ -57,7 +57,7 @@ func describeSources(sources []string) string {
 
 // describeCounts returns a phrase such as "3 dead letters and 1 failure". It omits due messages.
 func describeCounts(counts triage.Counts) string {
-	return joinCounts(counted{counts.Dead, "dead letter"}, counted{counts.Waiting + counts.Held, "waiting message"},
+	return joinCounts(counted{counts.Dead, "dead letter"}, counted{counts.Waiting + counts.Due + counts.Held, "waiting message"},
 		counted{counts.Running, "running message"}, counted{counts.Failures, "failure"})
 }
 
