@@ -157,7 +157,7 @@ func (a *acceptor) warnOfRemovedValues(r *http.Request, stored Event) {
 // storeError is an error of the store function. Like that of a handler, it is not the client's fault.
 type storeError struct{ cause error }
 
-func (e storeError) Error() string      { return "webhook: the event was not stored: " + e.cause.Error() }
+func (e storeError) Error() string      { return "webhook: the event was not accepted: " + e.cause.Error() }
 func (e storeError) Unwrap() error      { return e.cause }
 func (storeError) Is(target error) bool { return target == errHandler }
 

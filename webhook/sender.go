@@ -149,8 +149,8 @@ type Sender struct {
 	//		return sent.Customer, err
 	//	}
 	//
-	// It gets the verified event, after BeforeStore, and is called for every type of event. If it returns an error or an
-	// invalid key, nothing is stored and the response is 500. See inbox.Message.OrderingKey.
+	// It gets the verified event, after BeforeStore, and is called for every type of event. If it fails, panics or
+	// returns an invalid key, the event becomes a dead letter and the response is 500. See inbox.Inbox.Webhook.
 	OrderingKey func(event Event) (string, error)
 
 	// providerID returns Event.ProviderID. Every preset sets it, because the caller may replace ID and EarlierID.

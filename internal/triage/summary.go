@@ -22,6 +22,9 @@ type Counts struct {
 
 	// Expired is the number of messages whose retry must be forced.
 	Expired int64
+
+	// Unordered is the number of messages for which [Event.LacksOrderingKey] is true.
+	Unordered int64
 }
 
 // Total returns the sum of the kinds.
@@ -60,9 +63,6 @@ type Summary struct {
 
 	// Ordered is the number of messages that have an ordering key.
 	Ordered int64
-
-	// Unordered is the number of messages for which [Event.LacksOrderingKey] is true.
-	Unordered int64
 
 	// RunningKeys has the keys of up to maxRunningKeys running messages.
 	RunningKeys []store.Key

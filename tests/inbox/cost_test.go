@@ -27,6 +27,9 @@ type queryRecorder struct {
 	driver  driver.Driver
 	dsn     string
 	queries list[statement]
+
+	// beforeExec can delay or fail the other statements. It may be nil.
+	beforeExec func(query string) error
 }
 
 func (r *queryRecorder) Driver() driver.Driver { return r.driver }
@@ -36,7 +39,7 @@ func (r *queryRecorder) Connect(context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return recordedConn{contextConn: conn.(contextConn), queries: &r.queries}, nil
+	return recordedConn{contextConn: conn.(contextConn), recorder: r}, nil
 }
 
 type contextConn interface {
@@ -49,7 +52,16 @@ type contextConn interface {
 type recordedConn struct {
 	contextConn
 
-	queries *list[statement]
+	recorder *queryRecorder
+}
+
+func (c recordedConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	if c.recorder.beforeExec != nil {
+		if err := c.recorder.beforeExec(query); err != nil {
+			return nil, err
+		}
+	}
+	return c.contextConn.ExecContext(ctx, query, args)
 }
 
 func (c recordedConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
@@ -57,7 +69,7 @@ func (c recordedConn) QueryContext(ctx context.Context, query string, args []dri
 	for _, arg := range args {
 		recorded.args = append(recorded.args, arg.Value)
 	}
-	c.queries.add(recorded)
+	c.recorder.queries.add(recorded)
 	return c.contextConn.QueryContext(ctx, query, args)
 }
 

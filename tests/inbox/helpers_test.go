@@ -255,11 +255,16 @@ func (a *app) drain() {
 // setPast sets a column of every message to the time that was ago before now.
 func (a *app) setPast(column string, ago time.Duration) {
 	a.t.Helper()
-	text := time.Now().UTC().Add(-ago).Format("2006-01-02 15:04:05.000000")
+	a.exec("UPDATE idempotency_keys_inbox SET " + column + " = " + a.fromNow(-ago))
+}
+
+// fromNow returns a time as an SQL literal.
+func (a *app) fromNow(delay time.Duration) string {
+	text := time.Now().UTC().Add(delay).Format("2006-01-02 15:04:05.000000")
 	if testdb.Of(a.t).Has(testdb.PostgreSQL) {
 		text += "+00"
 	}
-	a.exec("UPDATE idempotency_keys_inbox SET " + column + " = '" + text + "'")
+	return "'" + text + "'"
 }
 
 // expireKeys has the effect of the retention passing, followed by a sweep.

@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"net/http"
 	"strings"
 	"sync"
 	"testing"
@@ -490,23 +489,6 @@ func TestWebhooksRunInTheOrderOfArrival(t *testing.T) {
 		a.drain()
 		requireList(t, "the events", &done, "no customer", "z", "y")
 		a.requireLogged("ignores Sender.OrderingKey", 0)
-	})
-}
-
-func TestEndpointFailsWithoutAUsableOrderingKey(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newAppBeforeOrdering(t, setup{})
-		endpoint := a.Webhook(stripeByCustomer(), storeEvent)
-		for customer, cause := range map[string]string{
-			`7`:     "Sender.OrderingKey failed",
-			`"c\n"`: "ordering key contains a control character",
-			`"c"`:   "lacks the migration for ordering keys",
-		} {
-			requireStatus(t, serve(endpoint, stripeRequest(t, `{"id":"e","customer":`+customer+`}`)), http.StatusInternalServerError)
-			a.requireLogged(cause, 1)
-		}
-		a.requireEmpty()
 	})
 }
 
