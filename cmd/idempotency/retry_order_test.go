@@ -83,7 +83,7 @@ func TestRejectedRetryLastKeepsTheOrder(t *testing.T) {
 		const expireAll = "UPDATE idempotency_keys_inbox SET running = FALSE, safe_until = received_at"
 		r := newReversedInvoice(t)
 		runSteps(t, r.dsn, []step{
-			{"", "retry --all --last --yes", 2, "--last requires one event"},
+			{"", "retry --all --last --yes", 1, "--last requires one event"},
 			{"", "retry --all --rate 5 --dry-run", 0, "--rate does not limit held messages"},
 			{"", "retry shop paid --last --dry-run", 0, "--last changes the order|Nothing was changed"},
 			{"", "retry shop created --last --yes", 1, "it has not failed"},
