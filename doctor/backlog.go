@@ -57,7 +57,8 @@ type SourceBacklog struct {
 	// Dead is the number of dead letters.
 	Dead int64
 
-	// Retrying is the number of pending messages that have failed before.
+	// Retrying is the number of pending messages that have failed before. They are found anywhere in a capped backlog,
+	// unless the report has the finding "uncounted-messages".
 	Retrying int64
 
 	// OldestFailure is the time since the first failed delivery of the oldest failure.

@@ -10,7 +10,7 @@
 // docs/operations.md#findings explains each check. Which of them run depends on the database:
 //   - All databases: schema, overdue-keys, missing-index and failures-index. After a schema finding, the other checks
 //     of the keys do not run.
-//   - With an inbox table: dead-letters, failing-messages, stalled-inbox, inbox-schema and inbox-index.
+//   - With an inbox table: dead-letters, failing-messages, uncounted-messages, stalled-inbox, inbox-schema and inbox-index.
 //   - PostgreSQL: deleted-early, long-holder, privileges and, if no index is missing, incomplete-claims.
 //   - Citus: also undistributed and inbox-distribution.
 //   - MySQL and MariaDB: no-transactions, not-durable and replica.

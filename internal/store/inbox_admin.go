@@ -18,6 +18,10 @@ type InboxAdmin interface { //nolint:interfacebloat // It lists every query that
 	// Backlog counts the messages of each source that has any. It is bounded, and caps the counts as [CountBacklog] does.
 	Backlog(ctx context.Context, e Executor) ([]SourceBacklog, error)
 
+	// CountRetrying returns Retrying and OldestRetrying of a [SourceBacklog], without a cap. It reads the index entries of
+	// all pending messages of the source. It is bounded.
+	CountRetrying(ctx context.Context, e Executor, source string) (count int64, oldest time.Duration, err error)
+
 	// CountDeadLetters counts up to limit dead letters of each scope. It is bounded.
 	CountDeadLetters(ctx context.Context, e Executor, scopes []Scope, limit int64) ([]int64, error)
 
@@ -31,6 +35,17 @@ type InboxAdmin interface { //nolint:interfacebloat // It lists every query that
 
 	// Pending returns up to limit pending messages, in the order of their next attempt. It is bounded.
 	Pending(ctx context.Context, e Executor, scope Scope, limit int) ([]MessageSummary, error)
+
+	// HasPositions reports whether a message of any source has a position under an ordering key. It is bounded.
+	HasPositions(ctx context.Context, e Executor, orderingKey string) (bool, error)
+
+	// PendingInOrder returns up to limit pending messages of the scope's ordering key that follow a message, in the order of
+	// their source, ordering position, event ID and hash. The zero position is the beginning. It is bounded.
+	PendingInOrder(ctx context.Context, e Executor, scope Scope, after MessageID, position int64, limit int) ([]MessageSummary, error)
+
+	// PendingWithoutPosition returns the messages that PendingInOrder omits, which are retried digest mismatches. Only
+	// MySQL has an index for them. Other databases check every pending message of the scope.
+	PendingWithoutPosition(ctx context.Context, e Executor, scope Scope) ([]MessageSummary, error)
 
 	// Find returns up to limit messages whose event ID is that of key, or continues it after a space. An empty source
 	// matches any. It is bounded.
@@ -71,6 +86,15 @@ type Scope struct {
 	// Since and Until limit the time of the last failure. Only Since is inclusive.
 	Since time.Time
 	Until time.Time
+
+	// OrderingKey requires the migration for ordering keys.
+	OrderingKey string
+
+	// Failed selects the messages that have a time of failure, which the index of pending messages contains.
+	Failed bool
+
+	// HasError also selects those that were held after their failure, which clears that time. No index contains the error.
+	HasError bool
 
 	// NotDue omits the messages that are waiting for a worker. Only PendingAfter applies it.
 	NotDue bool

@@ -1,8 +1,10 @@
 package triage
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -20,6 +22,9 @@ type Backlog struct {
 
 	// Sources has the sources with such events, sorted by name.
 	Sources []SourceBacklog
+
+	// RetryingProblem is the reason why a capped source may have failing messages although its Retrying is zero, or nil.
+	RetryingProblem error
 
 	// oldestRetrying has the age of each source's oldest pending message that has failed.
 	oldestRetrying map[string]time.Duration
@@ -83,15 +88,38 @@ func (t Triage) Backlog(ctx context.Context) (Backlog, error) {
 		sources[counted.Source] = source
 	}
 
-	if errors.Is(ctx.Err(), context.Canceled) {
-		return Backlog{}, ctx.Err()
-	}
 	for _, name := range slices.Sorted(maps.Keys(sources)) {
 		source := sources[name]
 		source.Source = name
 		backlog.Sources = append(backlog.Sources, source)
 	}
+	backlog.RetryingProblem = t.recountRetrying(ctx, &backlog) // This comes last, because it may use up the time of ctx.
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return Backlog{}, ctx.Err()
+	}
 	return backlog, nil
+}
+
+// recountRetrying adds the failing messages that a capped count has missed. Their backoff puts them at the end of a backlog.
+// It returns the first error.
+func (t Triage) recountRetrying(ctx context.Context, backlog *Backlog) (problem error) {
+	ctx, cancel := context.WithTimeout(ctx, failingTimeout)
+	defer cancel()
+	for i := range backlog.Sources {
+		source := &backlog.Sources[i]
+		if !source.Capped || source.Pending == 0 {
+			continue
+		}
+		count, oldest, err := t.inbox.CountRetrying(ctx, t.pool, source.Source)
+		if err != nil {
+			problem = cmp.Or(problem, fmt.Errorf("the search for failing messages of source %q did not finish: %w", source.Source, err))
+			continue
+		}
+		source.Retrying = min(count, source.Pending)
+		source.OldestPending = max(source.OldestPending, oldest)
+		backlog.oldestRetrying[source.Source] = oldest
+	}
+	return problem
 }
 
 func (t Triage) countMessages(ctx context.Context) ([]store.SourceBacklog, error) {

@@ -162,6 +162,9 @@ type Event struct {
 	// hasAllAttempts reports that the message has had no attempt since it was added or retried.
 	hasAllAttempts bool
 
+	// wasHeld reports that a hold has set NextAttempt, which may have passed.
+	wasHeld bool
+
 	// Expired reports that the event's key may have expired, so that a retry must be forced. That is so after SafeUntil.
 	Expired   bool
 	SafeUntil time.Time
@@ -206,6 +209,7 @@ func messageEvent(message store.MessageSummary) Event {
 		NextAttempt:      message.RunAt,
 		Stalled:          store.Age(message.RunAt, message.ReadAt) > StalledAfter,
 		hasAllAttempts:   message.Attempts+message.Pauses == 0,
+		wasHeld:          message.Held,
 		Expired:          message.Expired,
 		SafeUntil:        message.SafeUntil,
 		Error:            message.LastError,

@@ -65,9 +65,19 @@ func DescribeReason(reason string) string {
 	return reason
 }
 
+// HeldGroup is the [Event.Group] of the messages that are held back, whatever their errors were before that.
+const HeldGroup = "0000000000000001"
+
+// isInHeldGroup includes a message that is due only because its hold has run out. A worker will normally hold it again, so
+// it must not escape an action on the group. A message leaves the group when its turn comes.
+func (e Event) isInHeldGroup() bool { return e.IsHeld() || e.wasHeld }
+
 // Group identifies the event's masked reason in a URL or a form, without revealing it. It depends on no other event, so an
 // action assigns each event to the same group as the count before it.
 func (e Event) Group() string {
+	if e.isInHeldGroup() {
+		return HeldGroup
+	}
 	sum := sha256.Sum256([]byte(e.pattern().masked()))
 	return hex.EncodeToString(sum[:8])
 }

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"iter"
-	"math"
 	"slices"
 	"strings"
 	"time"
@@ -54,14 +53,22 @@ type Page struct {
 
 	// Partial reports that the search stopped after MaxScanned events, although more may match.
 	Partial bool
+
+	// MayOmitFailing reports that a partial result of ListPending may even lack messages that have failed. Either more than
+	// MaxScanned have, or the search for them did not finish.
+	MayOmitFailing bool
 }
 
 // List returns up to limit of the selected failures and dead letters, beginning with the newest failure before a cursor.
 func (t Triage) List(ctx context.Context, selection Selection, before Cursor, limit int) (Page, error) {
+	candidates, err := t.candidatesFor(ctx, selection, before)
+	if err != nil {
+		return Page{}, err
+	}
 	var page Page
 	var last Cursor
 	scanned := 0
-	for event, err := range t.newestFirst(ctx, selection, before) {
+	for event, err := range t.newestFirst(ctx, candidates, before) {
 		if err != nil {
 			return Page{}, err
 		}
@@ -81,19 +88,6 @@ func (t Triage) List(ctx context.Context, selection Selection, before Cursor, li
 	return page, nil
 }
 
-// ListPending returns the selected messages among the MaxScanned that are due first, in that order. It reads more only if
-// wanted is higher. It ignores selection.Kinds, and the page has no Next.
-func (t Triage) ListPending(ctx context.Context, selection Selection, wanted int) (Page, error) {
-	selection.Kinds = AllPending
-	scanLimit := min(max(wanted, MaxScanned), math.MaxInt-1)
-	messages, err := messageEvents(t.inbox.Pending(ctx, t.pool, selection.scope(), scanLimit+1))
-	if err != nil {
-		return Page{}, err
-	}
-	isExcluded := func(message Event) bool { return !selection.matchesRest(message) }
-	return Page{Events: slices.DeleteFunc(messages[:min(len(messages), scanLimit)], isExcluded), Partial: len(messages) > scanLimit}, nil
-}
-
 // HasEvents reports whether a source has a key, an unresolved failure or a message, in the tables that can be read.
 func (t Triage) HasEvents(ctx context.Context, source string) (bool, error) {
 	page, err := t.Admin.ListKeys(ctx, store.Filter{Source: source, Limit: 1})
@@ -105,15 +99,28 @@ func (t Triage) HasEvents(ctx context.Context, source string) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	summary, err := t.summarize(ctx, Selection{Kinds: tables.Kinds(), Source: source}, 1, nil)
+	selection := Selection{Kinds: tables.Kinds(), Source: source}
+	summary, err := t.summarize(ctx, selection, t.pending(ctx, selection), 1, nil)
 	return summary.Total() > 0, err
 }
 
-// events is a sequence that ends after an error. Those in this file apply a selection, except for its matchesRest, so that
+// events is a sequence that ends after an error. Those of a Triage apply a selection, except for its matchesRest, so that
 // a caller can limit the number of rows that it reads.
 type events = iter.Seq2[Event, error]
 
 func noEvents(func(Event, error) bool) {}
+
+// lazily calls open whenever the sequence is read.
+func lazily(open func() (events, error)) events {
+	return func(yield func(Event, error) bool) {
+		sequence, err := open()
+		if err != nil {
+			yield(Event{}, err)
+			return
+		}
+		sequence(yield)
+	}
+}
 
 // newestFirst returns failures and dead letters.
 func (t Triage) newestFirst(ctx context.Context, selection Selection, before Cursor) events {
@@ -126,6 +133,9 @@ func (t Triage) newestFirst(ctx context.Context, selection Selection, before Cur
 
 // failures returns the newest first, whatever selection.Kinds is.
 func (t Triage) failures(ctx context.Context, selection Selection, before Cursor) events {
+	if selection.OrderingKey != "" {
+		return noEvents
+	}
 	if until := (Cursor{Time: selection.Until}); !until.IsZero() && (before.IsZero() || until.isBefore(before)) {
 		before = until
 	}
@@ -153,38 +163,15 @@ func (t Triage) deadLetters(ctx context.Context, selection Selection, order stor
 	if selection.Kinds&DeadLetters == 0 {
 		return noEvents
 	}
-	return inPages(after.event(), func(last Event) ([]Event, error) {
-		return messageEvents(t.inbox.DeadLetters(ctx, t.pool, selection.scope(), order, last.position(), rowsPerQuery))
-	})
-}
-
-// pending returns the messages of one source after another, by their next attempt. One that is postponed meanwhile is repeated.
-func (t Triage) pending(ctx context.Context, selection Selection) events {
-	if selection.Kinds&AllPending == 0 {
-		return noEvents
-	}
-	if selection.Source != "" {
-		scope := selection.scope()
-		scope.NotDue = selection.Kinds&Due == 0
-		return inPages(Event{}, func(last Event) ([]Event, error) {
-			return messageEvents(t.inbox.PendingAfter(ctx, t.pool, scope, last.position(), rowsPerQuery))
+	read := func(scope store.Scope) events {
+		return inPages(after.event(), func(last Event) ([]Event, error) {
+			return messageEvents(t.inbox.DeadLetters(ctx, t.pool, scope, order, last.position(), rowsPerQuery))
 		})
 	}
-	return func(yield func(Event, error) bool) {
-		sources, err := t.inbox.Backlog(ctx, t.pool)
-		if err != nil {
-			yield(Event{}, err)
-			return
-		}
-		var sequences []events
-		for _, source := range sources {
-			if source.Pending > 0 {
-				selection.Source = source.Source
-				sequences = append(sequences, t.pending(ctx, selection))
-			}
-		}
-		concat(sequences...)(yield)
+	if selection.isByOrderingKey() {
+		return t.ofOrderingKey(ctx, selection, read)
 	}
+	return read(selection.scope())
 }
 
 // errInvalidTimes can only be caused by rows that other code has written.

@@ -115,7 +115,7 @@ func (s Selection) upTo(newest time.Time) Selection {
 	return s
 }
 
-// scope returns the part of the selection that the inbox's queries apply.
+// scope returns the part of the selection that all of the inbox's queries apply.
 func (s Selection) scope() store.Scope {
 	return store.Scope{Source: s.Source, EventID: s.EventID, Since: s.Since, Until: s.Until}
 }

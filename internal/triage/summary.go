@@ -80,12 +80,12 @@ type Summary struct {
 
 const maxRunningKeys = 100
 
-// Group is the events of a [Summary] that have the same reason, apart from IDs.
+// Group is the events of a [Summary] that have the same reason, apart from IDs, or that are held back.
 type Group struct {
 	// ID is the value for Selection.Group.
 	ID string
 
-	// Reason has a mask in place of the words that differ between the events.
+	// Reason has a mask in place of the words that differ between the events. It is empty for HeldGroup.
 	Reason string
 
 	TextOmitted bool
@@ -105,6 +105,9 @@ type Group struct {
 
 // Label returns the reason, or a description of a group that has none.
 func (g Group) Label() string {
+	if g.ID == HeldGroup {
+		return "held back"
+	}
 	if g.Newest.IsZero() {
 		return "(no failed attempt)"
 	}
@@ -118,20 +121,20 @@ func later(a, b time.Time) time.Time {
 	return a
 }
 
-// Summarize describes a selection from its first MaxScanned events.
+// Summarize describes a selection from its first MaxScanned events. Of the pending messages, it reads the failing ones first.
 func (t Triage) Summarize(ctx context.Context, selection Selection) (Summary, error) {
-	return t.summarize(ctx, selection, MaxScanned, nil)
+	return t.summarize(ctx, selection, t.failingFirst(ctx, selection), MaxScanned, nil)
 }
 
 // Count describes a whole selection, in constant memory. It calls progress regularly, unless that is nil.
 func (t Triage) Count(ctx context.Context, selection Selection, progress func(Counts)) (Summary, error) {
-	return t.summarize(ctx, selection, math.MaxInt, progress)
+	return t.summarize(ctx, selection, t.pending(ctx, selection), math.MaxInt, progress)
 }
 
-func (t Triage) summarize(ctx context.Context, selection Selection, scanLimit int, progress func(Counts)) (Summary, error) {
+func (t Triage) summarize(ctx context.Context, selection Selection, pending events, scanLimit int, progress func(Counts)) (Summary, error) {
 	s := newSummarizer(selection)
 	scanned := 0
-	for event, err := range concat(t.newestFirst(ctx, selection, Cursor{}), withoutRepeats(t.pending(ctx, selection))) {
+	for event, err := range concat(t.newestFirst(ctx, selection, Cursor{}), withoutRepeats(pending)) {
 		if err != nil {
 			return Summary{}, err
 		}
@@ -182,13 +185,17 @@ func SummaryOf(listed []Event) Summary {
 type summarizer struct {
 	Summary
 
-	// groups is indexed by the masked reason.
-	groups map[string]*Group
+	groups map[groupKey]*Group
+}
+
+type groupKey struct {
+	maskedReason string
+	isHeld       bool
 }
 
 func newSummarizer(selection Selection) *summarizer {
 	selection.Kinds = 0
-	return &summarizer{Summary: Summary{Confirmed: selection}, groups: make(map[string]*Group)}
+	return &summarizer{Summary: Summary{Confirmed: selection}, groups: make(map[groupKey]*Group)}
 }
 
 func (s *summarizer) add(event Event) {
@@ -216,15 +223,18 @@ func (s *summarizer) add(event Event) {
 }
 
 func (s *summarizer) addToGroup(event Event) {
+	if event.isInHeldGroup() {
+		event.Error = ""
+	}
 	reason := event.pattern()
-	masked := reason.masked()
-	g := s.groups[masked]
+	key := groupKey{maskedReason: reason.masked(), isHeld: event.isInHeldGroup()}
+	g := s.groups[key]
 	switch {
 	case g == nil && len(s.groups) == MaxScanned:
 		return
 	case g == nil:
 		g = &Group{ID: event.Group(), Reason: strings.Clone(event.Reason()), pattern: reason}
-		s.groups[masked] = g
+		s.groups[key] = g
 	case g.Reason != event.Reason():
 		g.pattern.generalize(reason)
 		g.Reason = g.pattern.String()
@@ -243,7 +253,7 @@ func (s *summarizer) result() Summary {
 		s.Groups = append(s.Groups, *group)
 	}
 	slices.SortFunc(s.Groups, func(a, b Group) int {
-		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Reason, b.Reason))
+		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Reason, b.Reason), strings.Compare(a.ID, b.ID))
 	})
 	return s.Summary
 }

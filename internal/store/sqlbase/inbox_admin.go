@@ -103,6 +103,15 @@ FROM (SELECT COUNT(*) AS pending, COUNT(failed_at) AS retrying, MIN(received_at)
 	}, nil
 }
 
+// CountRetrying implements store.Inbox.
+func (i Inbox) CountRetrying(ctx context.Context, e store.Executor, source string) (count int64, oldest time.Duration, err error) {
+	where := isPending.within(store.Scope{Source: source, Failed: true})
+	query := "SELECT COUNT(*), CAST(MIN(received_at) AS CHAR), CAST(" + i.Now + " AS CHAR) FROM " + i.Name + i.DueHint + " WHERE " + where.SQL
+	var receivedAt, now time.Time
+	err = i.readBounded(ctx, e, scanInto(&count, (*optionalTime)(&receivedAt), (*Time)(&now)), query, where.args...)
+	return count, store.Age(receivedAt, now), i.WrapError("count failing messages", err)
+}
+
 // scanInto returns a scan function for a query of one row.
 func scanInto(dest ...any) func(*sql.Rows) error {
 	return func(rows *sql.Rows) error { return rows.Scan(dest...) }
@@ -159,7 +168,11 @@ func (i Inbox) DeadLetters(
 		where = where.and(i.Compare(columns, order.Follows(), values))
 	}
 	orderBy := strings.Join(sortedBy, " "+string(order)+", ") + " " + string(order)
-	query := i.selectSummaries(i.indexHint(scope)) + " WHERE " + where.SQL + " ORDER BY " + orderBy + limitTo(limit)
+	hint := i.indexHint(scope)
+	if scope.OrderingKey != "" { // MySQL chooses between the two: it sorts a short sequence, and filters for a long one.
+		hint += i.OrderHint
+	}
+	query := i.selectSummaries(hint) + " WHERE " + where.SQL + " ORDER BY " + orderBy + limitTo(limit)
 	letters, err := summaries(ctx, e, i.readBounded, query, where.args)
 	return letters, i.WrapError("list dead letters", err)
 }
@@ -188,9 +201,44 @@ func (i Inbox) PendingAfter(ctx context.Context, e store.Executor, scope store.S
 // Pending implements store.Inbox.
 func (i Inbox) Pending(ctx context.Context, e store.Executor, scope store.Scope, limit int) ([]store.MessageSummary, error) {
 	where := isPending.within(scope)
-	query := i.selectSummaries("") + " WHERE " + where.SQL + " ORDER BY run_at" + limitTo(limit)
+	query := i.selectSummaries(i.indexHint(scope)) + " WHERE " + where.SQL + " ORDER BY run_at" + limitTo(limit)
 	pending, err := summaries(ctx, e, i.readBounded, query, where.args)
 	return pending, i.WrapError("list pending messages", err)
+}
+
+// HasPositions implements store.Inbox.
+func (i Inbox) HasPositions(ctx context.Context, e store.Executor, orderingKey string) (bool, error) {
+	query := "SELECT TRUE FROM " + i.Name + i.OrderHint + " WHERE ordering_key = ? AND ordering_position IS NOT NULL LIMIT 1"
+	var found bool
+	err := i.readBounded(ctx, e, scanInto(&found), query, orderingKey)
+	return found, i.WrapError("look for an ordering key", err)
+}
+
+// PendingInOrder implements store.Inbox. The plus sign keeps SQLite from using the index on run_at.
+func (i Inbox) PendingInOrder(
+	ctx context.Context, e store.Executor, scope store.Scope, after store.MessageID, position int64, limit int,
+) ([]store.MessageSummary, error) {
+	columns := []string{"source", "ordering_position", "event_id", "body_hash"}
+	values := []any{after.Source, position, after.EventID, after.BodyHash[:]}
+	if scope.Source != "" { // As in DeadLetters.
+		columns = columns[1:]
+		values = values[1:]
+	}
+	where := Condition{SQL: "ordering_position IS NOT NULL AND +" + isPending.SQL}.within(scope)
+	if position != 0 {
+		where = i.Compare(columns, ">", values).and(where)
+	}
+	query := i.selectSummaries(i.OrderHint) + " WHERE " + where.SQL + " ORDER BY " + strings.Join(columns, ", ") + limitTo(limit)
+	pending, err := summaries(ctx, e, i.readBounded, query, where.args)
+	return pending, i.WrapError("list the messages of an ordering key", err)
+}
+
+// PendingWithoutPosition implements store.Inbox.
+func (i Inbox) PendingWithoutPosition(ctx context.Context, e store.Executor, scope store.Scope) ([]store.MessageSummary, error) {
+	where := isPending.within(scope)
+	query := i.selectSummaries(i.OrderHint) + " WHERE " + where.SQL + " AND ordering_position IS NULL"
+	pending, err := summaries(ctx, e, i.read, query, where.args)
+	return pending, i.WrapError("list the messages of an ordering key", err)
 }
 
 // Find implements store.Inbox. "!" is the character after the space, and an ID contains none below that.
@@ -320,6 +368,15 @@ func (c Condition) within(scope store.Scope) Condition {
 		c = c.and(holds("event_id =", scope.EventID)).and(unindexedSourceIs(scope.Source))
 	case scope.Source != "":
 		c = c.and(holds("source =", scope.Source))
+	}
+	if scope.Failed {
+		c = c.and(Condition{SQL: "failed_at IS NOT NULL"})
+	}
+	if scope.HasError {
+		c = c.and(Condition{SQL: "LENGTH(last_error) > 0"})
+	}
+	if scope.OrderingKey != "" {
+		c = c.and(holds("ordering_key =", scope.OrderingKey))
 	}
 	if !scope.Since.IsZero() {
 		c = c.and(holds("failed_at >=", formatTime(scope.Since)))
