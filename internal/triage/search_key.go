@@ -54,7 +54,7 @@ func (t Triage) candidatesFor(ctx context.Context, selection Selection, before C
 }
 
 // firstOfOrderingKey looks for mismatches only among the failing messages. It therefore omits one that was retried after its
-// event's key had been deleted, and is now held.
+// event's key had been deleted, and is now held. For an unknown key, it checks only the first of them.
 func (t Triage) firstOfOrderingKey(ctx context.Context, selection Selection, limit int) (Page, error) {
 	if mayExist, err := t.canStore(ctx, selection.OrderingKey); !mayExist || err != nil {
 		return Page{}, err
@@ -64,6 +64,9 @@ func (t Triage) firstOfOrderingKey(ctx context.Context, selection Selection, lim
 	ordered, err := messageEvents(t.inbox.PendingInOrder(ctx, t.pool, scope, store.MessageID{}, 0, limit+1))
 	if err != nil {
 		return Page{}, err
+	}
+	if len(ordered) == 0 {
+		return t.firstFailing(ctx, selection, limit), nil
 	}
 	page := Page{Events: ordered[:min(len(ordered), limit)], Partial: len(ordered) > limit}
 

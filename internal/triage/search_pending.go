@@ -36,19 +36,27 @@ func (t Triage) ListPending(ctx context.Context, selection Selection, wanted int
 }
 
 func (t Triage) firstPending(ctx context.Context, selection Selection, limit int) (Page, error) {
-	scope := selection.scope()
-	page, err := t.dueFirst(ctx, scope, limit)
+	page, err := t.dueFirst(ctx, selection.scope(), limit)
 	if err != nil {
 		return Page{}, err
 	}
 	if page.Partial {
-		scope.Failed = true
-		failing, err := t.dueFirst(ctx, scope, limit)
-		page.MayOmitFailing = failing.Partial || err != nil
+		failing := t.firstFailing(ctx, selection, limit)
+		page.MayOmitFailing = failing.MayOmitFailing
 		page.Events = union(page.Events, failing.Events)
 	}
 	page.Events = heldLast(page.Events)
 	return page, nil
+}
+
+// firstFailing reports an error in the page, because its query can time out in a backlog that the others can list.
+func (t Triage) firstFailing(ctx context.Context, selection Selection, limit int) Page {
+	scope := selection.scope()
+	scope.Failed = true
+	page, err := t.dueFirst(ctx, scope, limit)
+	page.Partial = page.Partial || err != nil
+	page.MayOmitFailing = page.Partial
+	return page
 }
 
 func (t Triage) dueFirst(ctx context.Context, scope store.Scope, limit int) (Page, error) {

@@ -236,6 +236,9 @@ func (i Inbox) PendingInOrder(
 // PendingWithoutPosition implements store.Inbox.
 func (i Inbox) PendingWithoutPosition(ctx context.Context, e store.Executor, scope store.Scope) ([]store.MessageSummary, error) {
 	where := isPending.within(scope)
+	if !scope.Failed { // SQLite must read every row, which takes much longer in the order of the index on run_at.
+		where.SQL = "+" + where.SQL
+	}
 	query := i.selectSummaries(i.OrderHint) + " WHERE " + where.SQL + " AND ordering_position IS NULL"
 	pending, err := summaries(ctx, e, i.read, query, where.args)
 	return pending, i.WrapError("list the messages of an ordering key", err)
