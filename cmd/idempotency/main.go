@@ -129,8 +129,22 @@ Exit codes:
 		newVersion(),
 	)
 	root.AddCommand(helpTopics()...)
+	root.SetFlagErrorFunc(explainFlagError)
 	layOutHelp(root)
 	return root
+}
+
+// explainFlagError replaces the error of package strconv for a flag that takes an integer.
+func explainFlagError(_ *cobra.Command, err error) error {
+	var number *strconv.NumError
+	if !errors.As(err, &number) || number.Func != "ParseInt" {
+		return err
+	}
+	problem := "expected a whole number, without a unit or separators"
+	if errors.Is(number, strconv.ErrRange) {
+		problem = "the number is out of range"
+	}
+	return errors.New(strings.TrimSuffix(err.Error(), number.Error()) + problem)
 }
 
 // printError prints err as one paragraph, with a single "idempotency: " prefix.
