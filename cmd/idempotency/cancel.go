@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -47,7 +48,10 @@ func newCancel(stdout io.Writer) *cobra.Command {
 		SuggestFor: []string{"abort", "pause", "stop"},
 		Short:      "Stop pending messages, by making them dead letters",
 		Long:       cancelHelp,
-		Example: `  idempotency cancel receipt order-1042
+		Example: `  idempotency cancel receipt evt_1Nv0FGQ9RKHgCVdK
+
+  # Stop the messages of one order
+  idempotency cancel --source shop --ordering-key order-1234
 
   # Count the messages that a bad deploy has added, then stop them
   idempotency cancel --source receipt --since 30m --dry-run
@@ -132,7 +136,19 @@ func (c *cancelCommand) apply(command *cobra.Command, t target, matches triage.S
 	if done.Cancelled > 0 && matches.Ordered > 0 {
 		printNotes(command, "Until then, they hold back the later messages with the same ordering key.")
 	}
+	if done.Cancelled > 0 && c.orderingKey != "" {
+		c.suggestNextSteps(command)
+	}
 	return done, incompleteCancellation(done)
+}
+
+// suggestNextSteps prints commands that select only the cancelled messages of --ordering-key.
+func (c *cancelCommand) suggestNextSteps(command *cobra.Command) {
+	onlyCancelled := " --error " + sanitize.ShellWord(store.CancelReason)
+	printSuggestions(command, []suggestion{
+		{purpose: "Release all cancelled messages of this ordering key", line: c.orderingKeyLine("retry", c.sequence()) + onlyCancelled},
+		{purpose: "Or delete them", line: c.orderingKeyLine("discard", c.sequence()) + onlyCancelled},
+	})
 }
 
 func (c *cancelCommand) cancel(command *cobra.Command, matches triage.Summary) (triage.Cancellation, error) {

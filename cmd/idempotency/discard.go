@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -77,6 +78,7 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 	d.printMatches(command, matches, describeCounts(matches.Counts))
 	if matches.Ordered > 0 {
 		printNotes(command, "Discarding a dead letter lets the later messages with its ordering key run. To prevent that, cancel them first.")
+		d.suggestCancel(command, t)
 	}
 	if d.dryRun {
 		d.printResultf(command, "This would discard %s. Nothing was changed.", describeCounts(matches.Counts))
@@ -93,6 +95,22 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 	d.printResultf(command, "Discarded %s.", describeCounts(done))
 	printNotes(command, changedMeanwhileNote(matches.Total(), done.Total()))
 	return done, nil
+}
+
+// suggestCancel prints the command that stops the later messages, if the command line specifies an ordering key or an event.
+func (d *discardCommand) suggestCancel(command *cobra.Command, t target) {
+	var sequences []store.Sequence
+	switch {
+	case t.event != nil:
+		sequences = sequencesOf(*t.event)
+	case d.orderingKey != "":
+		sequences = append(sequences, d.sequence())
+	}
+	var suggestions []suggestion
+	for _, sequence := range sequences {
+		suggestions = append(suggestions, suggestion{purpose: "Stop any pending messages of this ordering key", line: d.orderingKeyLine("cancel", sequence)})
+	}
+	printSuggestions(command, suggestions)
 }
 
 func (d *discardCommand) discard(command *cobra.Command, matches triage.Summary) (triage.Counts, error) {
@@ -150,6 +168,8 @@ func (d *discardCommand) nothingToDiscard(ctx context.Context, t target) error {
 		return fmt.Errorf("%w. There are no dead letters, because the inbox table %s does not exist", noFailures, d.table.Inbox())
 	case t.tables.Inbox != nil:
 		return d.emptySelection(ctx, "failures")
+	case d.orderingKey != "":
+		return fmt.Errorf(`%w. To stop its pending messages, run "idempotency cancel" with that flag`, d.emptySelection(ctx, "dead letters"))
 	case t.tables.Failures != nil:
 		return d.emptySelection(ctx, "dead letters")
 	}

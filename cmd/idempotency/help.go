@@ -41,7 +41,7 @@ func separateDetails(command *cobra.Command) {
 func helpTopics() []*cobra.Command {
 	return []*cobra.Command{
 		{Use: "connections", Short: "DSNs, timeouts and SQLite files", Long: connectionsHelp},
-		{Use: "filters", Short: "Selecting events by source, time and error", Long: filtersHelp},
+		{Use: "filters", Short: "Selecting events by source, key, time and error", Long: filtersHelp},
 		{Use: "json", Short: "The output of --json", Long: jsonHelp},
 		{Use: "limits", Short: "What searches and counts cover in large tables", Long: limitsHelp},
 	}
@@ -78,8 +78,8 @@ SQLite files:
   query_only and vfs. It ignores all other parameters, and never changes the
   journal mode.`
 
-const filtersHelp = `list, retry, cancel and discard select events with --source, --since, --until
-and --error. An event must match all of the flags that you pass.
+const filtersHelp = `list, retry, cancel and discard select events with --source, --ordering-key,
+--since, --until and --error. An event must match every flag that you pass.
 
   idempotency list --dead --since yesterday
   idempotency retry --source shop --error "order <id>: status 503" --dry-run
@@ -97,12 +97,21 @@ Errors:
   Reasons that differ only in IDs, numbers or addresses are one group, whose
   text you can pass to --error, as above. Status codes are kept apart.
 
+Ordering keys:
+  --ordering-key selects the pending messages and dead letters of one entity.
+  It takes one key, which must match exactly. Without --source, it matches in
+  every source. An ID never selects the messages of an ordering key.
+
+  A processed message no longer has its ordering key: search for its ID.
+
 Changing events:
   retry, cancel and discard take these flags, --all, or one event as for "show".
   They change nothing if you select nothing, if a flag's value is empty, or if
   an ID may match several events.
 
-  They print the count and the most frequent errors, and ask for confirmation.
+  They print the count, the most frequent errors, any ordering key and any
+  period in UTC, and ask for confirmation.
+
   --dry-run stops before the question, and --yes skips it. retry and discard
   omit the events that fail after the count. cancel omits those that arrive
   after it and, with --error, those that fail after it.
@@ -135,7 +144,7 @@ show and forget print an object for each event:
 
 list prints an array of objects with source, event_id and:
   claimed_at, answer       for processed events
-  state, failure, message  with --failed, --dead or --pending, as in show
+  state, failure, message  for unprocessed events, as in show
 
 retry, cancel and discard print an object once their count is complete, even if
 the exit code is not 0:
@@ -198,7 +207,9 @@ Unprocessed events:
   that do not match. Failures are always searched in full.
 
   list counts the reasons of the newest 10,000 events, and "list --pending"
-  reads the 10,000 that are due first, unless --limit is higher.
+  reads the 10,000 that are due first, unless --limit is higher. It also reads
+  as many failing messages, whenever they are due, or reports that it could not.
+  With --ordering-key, these limits apply to the messages of that key.
 
   With a million messages, list and stats can take several seconds until
   autovacuum has run, especially on Citus.

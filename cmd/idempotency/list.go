@@ -26,14 +26,20 @@ or --pending, list unprocessed events instead, and count them by reason.
 --failed lists the failures outside the inbox and the dead letters, which
 "stats" and the web UI count separately. It omits the messages that the inbox is
 still retrying: --pending lists those, in the order of their next attempts.
-Without an inbox table, --dead and --pending exit with code 2.
+Messages that are held back come last, except with --json.
+
+--ordering-key lists the dead letters of one key, and then its pending messages
+in the key's order. Add --dead or --pending for only one of the two. Without an
+inbox table, these three flags exit with code 2.
 
 ID selects the processed events whose ID starts with it. If there are none, or
 in a list of unprocessed events, it matches any part of an ID.
 
---since and --until apply to the claim time; with --failed or --dead, to the
-last failure; and with --pending, to the receipt. By itself, --error implies
---failed. See also "idempotency help filters" and "idempotency help limits".`
+--since and --until apply to the claim time; for failures and dead letters, to
+the last failure; and for pending messages, to the receipt. By itself, --error
+implies --failed.
+
+See also "idempotency help filters" and "idempotency help limits".`
 
 // listCommand is the state of the list command.
 type listCommand struct {
@@ -42,13 +48,14 @@ type listCommand struct {
 	// sources are the values of --source. Only the last applies.
 	sources []string
 
-	since     period
-	until     period
-	failed    bool
-	dead      bool
-	pending   bool
-	errorText string
-	limit     int
+	orderingKey string
+	since       period
+	until       period
+	failed      bool
+	dead        bool
+	pending     bool
+	errorText   string
+	limit       int
 
 	// columns is the width of the terminal.
 	columns int
@@ -74,6 +81,9 @@ func (l *listCommand) command() *cobra.Command {
   idempotency list --failed --since 3d
   idempotency list --dead --error "unsupported currency"
 
+  # See the unprocessed messages of one order
+  idempotency list --ordering-key order-1234
+
   # Print the IDs of the events that need a redelivery
   idempotency list --failed --source github -n 100000 --json |
     jq -r '.[] | select(.state == "failed") | .event_id | split(" ")[0]'`,
@@ -91,6 +101,7 @@ func (l *listCommand) command() *cobra.Command {
 	}
 	flags := command.Flags()
 	flags.StringArrayVar(&l.sources, "source", nil, "list only the events of the source `NAME`")
+	addOrderingKeyFlag(command, &l.orderingKey, "list the messages with the ordering key `KEY`")
 	flags.Func("since", "list only the events at or after `TIME`", setPeriod(&l.since))
 	flags.Func("until", "list only the events at or before `TIME`", setPeriod(&l.until))
 	flags.BoolVar(&l.failed, "failed", false, "list failures and dead letters")
@@ -133,11 +144,17 @@ func (l *listCommand) run(command *cobra.Command, args []string, _ *gorm.DB) err
 		filter.Source = l.sources[len(l.sources)-1]
 	}
 	defer printNotes(command, l.argumentWarnings(filter)...)
+	selectsKey := l.orderingKey != ""
+	if !selectsKey {
+		defer l.suggestOrderingKey(command, store.Key{Source: filter.Source, EventID: filter.EventID})
+	}
 	switch {
 	case l.pending:
 		return l.listPending(command, filter)
-	case l.dead:
+	case l.dead, l.failed && selectsKey: // A failure outside the inbox has no ordering key.
 		return l.listDead(command, filter)
+	case selectsKey:
+		return l.listOrderingKey(command, filter)
 	case l.failed || l.errorText != "":
 		return l.listFailures(command, filter)
 	}

@@ -51,6 +51,7 @@ func (l *listCommand) selection(kinds triage.Kinds, filter store.Filter) triage.
 		Kinds:         kinds,
 		Source:        filter.Source,
 		IDContains:    filter.EventID,
+		OrderingKey:   l.orderingKey,
 		Since:         l.since.start,
 		Until:         l.until.end,
 		ErrorContains: l.errorText,
@@ -77,7 +78,7 @@ func (l *listCommand) printFailed(command *cobra.Command, kinds triage.Kinds, fi
 	case len(found.events) > 0:
 		printFailureTable(out, l.columns, events)
 		summary, err = l.summarize(ctx, l.selection(kinds, filter), found)
-		l.printReasons(out, summary)
+		l.printReasons(out, summary, "Older events")
 	}
 	if err != nil {
 		return err
@@ -99,7 +100,7 @@ func (l *listCommand) printFailed(command *cobra.Command, kinds triage.Kinds, fi
 	if l.json || len(found.events) == 0 {
 		printNotes(command, notes...)
 	} else {
-		printNotesApart(command, append(notes, recoveryNotes(events, summary)...)...)
+		printNotesApart(command, append(notes, l.recoveryNotes(events, summary)...)...)
 	}
 	return nil
 }
@@ -119,16 +120,14 @@ func (l *listCommand) summarize(ctx context.Context, selection triage.Selection,
 	return listed, nil // The search has read further than a summary does.
 }
 
-// printReasons prints the count per reason.
-func (l *listCommand) printReasons(out io.Writer, summary triage.Summary) {
+// printReasons prints the count per reason. uncounted names what a partial summary lacks.
+func (l *listCommand) printReasons(out io.Writer, summary triage.Summary, uncounted string) {
 	heading := joinCounts(counted{summary.Failures, "failure"}, counted{summary.Dead, "dead letter"}, counted{summary.Pending(), "pending message"})
 	switch {
 	case summary.Total() == 0:
 		return
-	case summary.Partial && l.pending:
-		heading = "Messages that are due later were not counted. At least " + heading
 	case summary.Partial:
-		heading = "Older events were not counted. At least " + heading
+		heading = uncounted + " were not counted. At least " + heading
 	}
 	fmt.Fprintln(out, wrapText(heading+", by reason:", l.columns))
 	printGroups(out, l.columns, summary, maxListedGroups, groupLabel)
@@ -144,10 +143,12 @@ type failedSearch struct {
 }
 
 // searchFailed returns up to limit events. The failures table has a limited size, so it is always searched in full. Dead
-// letters are searched back to selection.Since or, without it, until one bounded query stops early.
+// letters are searched back to selection.Since or, without it, until one bounded query stops early. Those of an
+// ordering key are searched in full.
 func (a *application) searchFailed(ctx context.Context, selection triage.Selection, limit int) (failedSearch, error) {
 	var search failedSearch
 	var cursor triage.Cursor
+	mayStopEarly := selection.Since.IsZero() && selection.OrderingKey == ""
 	for len(search.events) < limit && selection.Kinds != 0 {
 		page, err := a.triage.List(ctx, selection, cursor, min(limit-len(search.events), triage.MaxScanned))
 		if err != nil {
@@ -158,7 +159,7 @@ func (a *application) searchFailed(ctx context.Context, selection triage.Selecti
 			break
 		}
 		cursor = page.Next
-		if page.Partial && selection.Since.IsZero() && selection.Kinds&triage.DeadLetters != 0 {
+		if page.Partial && mayStopEarly && selection.Kinds&triage.DeadLetters != 0 {
 			selection.Kinds &^= triage.DeadLetters
 			search.searchedBackTo = cursor.Time
 		}
@@ -173,9 +174,12 @@ func (l *listCommand) retryingNote(ctx context.Context, filter store.Filter) str
 	if err != nil || tables.Inbox != nil {
 		return ""
 	}
-	selection := triage.Selection{Source: filter.Source, IDContains: filter.EventID, ErrorContains: l.errorText}
+	selection := triage.Selection{Source: filter.Source, IDContains: filter.EventID, OrderingKey: l.orderingKey, ErrorContains: l.errorText}
 	page, _ := l.triage.ListPending(ctx, selection, triage.MaxScanned)
 	retrying := triage.SummaryOf(page.Events).Failing
+	if retrying == 0 && page.MayOmitFailing {
+		return unfinishedFailingNote
+	}
 	if retrying == 0 {
 		return ""
 	}
@@ -187,14 +191,18 @@ func (l *listCommand) retryingNote(ctx context.Context, filter store.Filter) str
 }
 
 // recoveryNotes tells the user what to do about a list of failures and dead letters.
-func recoveryNotes(events []triage.Event, summary triage.Summary) []string {
+func (l *listCommand) recoveryNotes(events []triage.Event, summary triage.Summary) []string {
 	var notes []string
 	if slices.ContainsFunc(events, triage.Event.TextOmitted) || slices.ContainsFunc(summary.Groups, omitsText) {
 		notes = append(notes, "Some reasons have only the error's type. "+omittedTextAdvice)
 	}
+	retryFlags := "--source, --error or --all"
+	if l.orderingKey != "" {
+		retryFlags = "the same --ordering-key"
+	}
 	if summary.Dead > 0 {
 		notes = append(notes, `To see a whole error and its payload, run "idempotency show ID --payload".`,
-			`After a fix, run "idempotency retry" with --source, --error or --all.`)
+			`After a fix, run "idempotency retry" with `+retryFlags+".")
 	}
 	if slices.ContainsFunc(events, hasOrderingKey) {
 		notes = append(notes, `A dead letter with an ordering key holds back the later messages of that key. "idempotency show ID" prints how many.`)
@@ -204,8 +212,6 @@ func recoveryNotes(events []triage.Event, summary triage.Summary) []string {
 	}
 	return notes
 }
-
-func hasOrderingKey(event triage.Event) bool { return event.OrderingKey != "" }
 
 // listPending prints the messages that the inbox will process or retry.
 func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) error {
@@ -220,31 +226,91 @@ func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) e
 	if err != nil {
 		return err
 	}
+	if l.json && l.orderingKey == "" { // Scripts rely on this order.
+		slices.SortStableFunc(page.Events, func(a, b triage.Event) int { return a.NextAttempt.Compare(b.NextAttempt) })
+	}
+	return l.printMessages(command, filter, page, "No pending messages match.")
+}
+
+// listOrderingKey prints the dead letters of an ordering key, and then its pending messages.
+func (l *listCommand) listOrderingKey(command *cobra.Command, filter store.Filter) error {
+	ctx := command.Context()
+	if err := l.requireReadableInbox(ctx); err != nil {
+		return err
+	}
+	page, err := l.searchOrderingKey(ctx, filter)
+	if err == nil && len(page.Events) == 0 && trimFilter(&filter) {
+		page, err = l.searchOrderingKey(ctx, filter)
+	}
+	if err != nil {
+		return err
+	}
+	const emptyNote = "No unprocessed messages match. An ordering key must match exactly, and is not kept once its message is processed."
+	return l.printMessages(command, filter, page, emptyNote)
+}
+
+// searchOrderingKey reads the pending messages first. In the other order, it would miss one that becomes a dead letter meanwhile.
+func (l *listCommand) searchOrderingKey(ctx context.Context, filter store.Filter) (triage.Page, error) {
+	page, err := l.triage.ListPending(ctx, l.selection(triage.AllPending, filter).ByReceipt(), filter.Limit)
+	if err != nil {
+		return triage.Page{}, err
+	}
+	limit := max(filter.Limit, triage.MaxScanned)
+	dead, err := l.searchFailed(ctx, l.selection(triage.DeadLetters, filter), limit)
+	page.Events = slices.Concat(dead.events, page.Events)
+	page.Partial = page.Partial || len(dead.events) == limit
+	return page, err
+}
+
+// printMessages prints a page that begins with any dead letters, its count per reason, and notes on what is not listed.
+func (l *listCommand) printMessages(command *cobra.Command, filter store.Filter, page triage.Page, emptyNote string) (err error) {
+	out := command.OutOrStdout()
 	messages := page.Events[:min(len(page.Events), l.limit)]
+	listed := triage.SummaryOf(messages)
+	found := triage.SummaryOf(page.Events)
+	found.Partial = page.Partial
 	if l.json {
-		err = printUnprocessedJSON(command.OutOrStdout(), messages)
+		err = printUnprocessedJSON(out, messages)
 	} else {
-		printPendingTable(command.OutOrStdout(), l.columns, messages)
-		summary := triage.SummaryOf(page.Events)
-		summary.Partial = page.Partial
-		l.printReasons(command.OutOrStdout(), summary)
+		printFailureTable(out, l.columns, messages[:listed.Dead])
+		printPendingTable(out, l.columns, messages[listed.Dead:])
+		l.printReasons(out, found, "Some messages")
 	}
 	switch {
 	case len(page.Events) > l.limit:
 		printNotes(command, moreEventsNote)
 	case page.Partial:
-		printNotes(command, fmt.Sprintf("The search stopped after the %s that are due first. "+
-			`Narrow it with --source, or find one event with "idempotency show".`, quantity(triage.MaxScanned, "message")))
+		printNotes(command, l.stoppedSearchNote(filter))
 	case len(page.Events) == 0:
-		printNotes(command, l.emptyListNote(ctx, filter, "No pending messages match."), stateWordNote(filter.EventID))
+		printNotes(command, l.emptyListNote(command.Context(), filter, emptyNote), stateWordNote(filter.EventID))
+	}
+	if omitted := found.Failing - listed.Failing; omitted > 0 && l.json {
+		printNotes(command, "They include at least "+quantity(omitted, "failing message")+". To count the errors, omit --json.")
+	}
+	if page.MayOmitFailing {
+		printNotes(command, unfinishedFailingNote)
 	}
 	if slices.ContainsFunc(messages, isStalled) {
 		printNotes(command, stalledAdvice)
 	}
-	if slices.ContainsFunc(messages, triage.Event.IsHeld) {
+	if listed.Held > 0 {
 		printNotes(command, `A message is held back by an earlier one with its ordering key, which "idempotency show ID" names.`)
 	}
+	printNotes(command, sharedKeyNote(l.orderingKey, found))
 	return err
+}
+
+const unfinishedFailingNote = "The search for failing messages did not finish, so some errors may be missing. " +
+	`To count the errors of all messages that await a retry, run "idempotency retry --all --dry-run".`
+
+// stoppedSearchNote explains a partial search of pending messages.
+func (l *listCommand) stoppedSearchNote(filter store.Filter) string {
+	scanned := max(filter.Limit-1, triage.MaxScanned)
+	advice := fmt.Sprintf(`To read more, raise --limit above %d. To find one event, use "idempotency show".`, scanned)
+	if l.orderingKey != "" {
+		return "The search stopped early, so more messages of this ordering key may match. " + advice
+	}
+	return "The search stopped after the " + quantity(int64(scanned), "message") + " that are due first, and up to as many failing ones. " + advice
 }
 
 // unprocessedNotes names the flags that would list other matches of a search for keys. An error only loses a hint.
@@ -270,7 +336,7 @@ func (l *listCommand) unprocessedNotes(ctx context.Context, filter store.Filter)
 	return notes
 }
 
-// unprocessedEvent is an element of the JSON output of list with --failed, --dead or --pending.
+// unprocessedEvent is an element of the JSON output of list with --failed, --dead, --pending or --ordering-key.
 type unprocessedEvent struct {
 	Source  string       `json:"source"`
 	EventID string       `json:"event_id"`
@@ -311,6 +377,7 @@ func printFailureTable(out io.Writer, columns int, events []triage.Event) {
 			fmt.Sprintf(lastColumn, state, displayReason(event.Reason())),
 		})
 	}
+	addOrderingKeyColumn(rows, events)
 	if len(rows) > 1 {
 		printRows(out, columns, rows)
 		fmt.Fprintln(out)
@@ -335,6 +402,7 @@ func printPendingTable(out io.Writer, columns int, messages []triage.Event) {
 			cmp.Or(displayReason(message.Reason()), "-"),
 		})
 	}
+	addOrderingKeyColumn(rows, messages)
 	if len(rows) > 1 {
 		printRows(out, columns, rows)
 		fmt.Fprintln(out)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -36,11 +37,12 @@ type selector struct {
 
 	clock eventTime
 
-	source    string
-	since     period
-	until     period
-	errorText string
-	all       bool
+	source      string
+	orderingKey string
+	since       period
+	until       period
+	errorText   string
+	all         bool
 
 	dryRun bool
 	yes    bool
@@ -68,6 +70,7 @@ func (s *selector) addSelectionFlags(command *cobra.Command) {
 	}
 	flags := command.Flags()
 	flags.Func("source", "select the events of the source `NAME`", setText(&s.source))
+	addOrderingKeyFlag(command, &s.orderingKey, "select the messages with the ordering key `KEY`")
 	flags.Func("since", "select the events whose "+string(s.clock)+" is at or after `TIME`", setPeriod(&s.since))
 	flags.Func("until", "select the events whose "+string(s.clock)+" is at or before `TIME`", setPeriod(&s.until))
 	flags.Func("error", "select the events whose last error contains `TEXT`, in any case", setText(&s.errorText))
@@ -112,11 +115,11 @@ func isFlagOf(command *cobra.Command, word string) bool {
 func (s *selector) checkSelection(command *cobra.Command, args []string) error {
 	hasSince := !s.since.start.IsZero()
 	hasUntil := !s.until.end.IsZero()
-	hasFilter := s.errorText != "" || hasSince || hasUntil
+	hasFilter := s.orderingKey != "" || s.errorText != "" || hasSince || hasUntil
 	hasSelection := s.all || s.source != "" || hasFilter
 	switch {
 	case len(args) == 0 && !hasSelection:
-		return fmt.Errorf("%s requires an event, as [SOURCE] ID, or a selection: --source, --since, --until, --error or --all", command.Name())
+		return fmt.Errorf("%s requires an event, as [SOURCE] ID, or a selection: --source, --ordering-key, --since, --until, --error or --all", command.Name())
 	case len(args) > 0 && s.all:
 		return fmt.Errorf("%s accepts an event or a selection, but got both %q and --all: remove one of them", command.Name(), args[0])
 	case len(args) > 0 && hasFilter:
@@ -142,6 +145,11 @@ type target struct {
 	tables triage.Tables
 }
 
+// sequence returns the values of --source and --ordering-key.
+func (s *selector) sequence() store.Sequence {
+	return store.Sequence{Source: s.source, OrderingKey: s.orderingKey}
+}
+
 // resolve converts the command line to a target.
 func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (target, error) {
 	if _, err := s.admin.Sources(command.Context()); err != nil { // A wrong --table must not look like a missing inbox.
@@ -152,7 +160,7 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 		return target{}, err
 	}
 	if len(args) == 0 {
-		selection := triage.Selection{Source: s.source, Since: s.since.start, Until: s.until.end, ErrorContains: s.errorText}
+		selection := triage.Selection{Source: s.source, OrderingKey: s.orderingKey, Since: s.since.start, Until: s.until.end, ErrorContains: s.errorText}
 		return target{selection: selection, tables: tables}, nil
 	}
 
@@ -180,7 +188,7 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 			return triage.Record{}, err
 		}
 		if len(search.matches) == 0 {
-			return triage.Record{}, s.unknownEvent(command, search, tables)
+			return triage.Record{}, s.unknownEvent(command, typed, search, tables)
 		}
 		if search.truncated || search.inboxTruncated {
 			s.printCommands(command, command.Name(), search.matches)
@@ -196,14 +204,22 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 	return events[0], nil
 }
 
-// unknownEvent adds to notFound what the result means for a change. It also recognizes the name of a source in the place of the only
-// argument.
-func (s *selector) unknownEvent(command *cobra.Command, search idSearch, tables triage.Tables) error {
+// unknownEvent adds to notFound what the result means for a change. It also recognizes a source or an ordering key in the place of
+// the ID.
+func (s *selector) unknownEvent(command *cobra.Command, typed store.Key, search idSearch, tables triage.Tables) error {
 	if search.wanted.Source == "" {
 		sources, _ := s.knownSources(command.Context()) // An error only loses the hint.
 		if name := search.wanted.EventID; slices.Contains(sources, name) {
 			return fmt.Errorf("nothing was changed, because %q is a source, not an event ID: add the ID, or select all of its events with --source", name)
 		}
+	}
+	if sequence, found := s.findOrderingKey(command.Context(), typed); found {
+		printSuggestions(command, []suggestion{
+			{purpose: "List the messages with this ordering key", line: s.orderingKeyLine("list", sequence)},
+			{purpose: "Select them by their key", line: s.orderingKeyLine(command.Name(), sequence)},
+		})
+		return fmt.Errorf("nothing was changed, because %s was not found. That is an ordering key: to select its messages, use --ordering-key",
+			describeWanted(search.wanted))
 	}
 	advice := `A discarded event leaves no record. To see what has failed, run "idempotency list --failed"`
 	if tables.LacksInbox() {
@@ -240,8 +256,11 @@ func (s *selector) emptySelection(ctx context.Context, wanted string) error {
 	if criteria == "" {
 		return fmt.Errorf("nothing was changed, because there are no %s", wanted)
 	}
-	return fmt.Errorf(`nothing was changed, because there are no %s %s. `+
-		`To see what there is, run "idempotency list --failed" or "idempotency list --pending"`, wanted, criteria)
+	lists := `"idempotency list --failed" or "idempotency list --pending"`
+	if s.orderingKey != "" {
+		lists = `"idempotency list" with the same --ordering-key`
+	}
+	return fmt.Errorf("nothing was changed, because there are no %s %s. To see what there is, run %s", wanted, criteria, lists)
 }
 
 // describeCriteria returns the flags as a phrase that follows a noun, or "" if they select everything.
@@ -249,6 +268,9 @@ func (s *selector) describeCriteria() string {
 	var criteria []string
 	if s.source != "" {
 		criteria = append(criteria, fmt.Sprintf("the source %q", s.source))
+	}
+	if s.orderingKey != "" {
+		criteria = append(criteria, fmt.Sprintf("the ordering key %q", s.orderingKey))
 	}
 	if s.errorText != "" {
 		criteria = append(criteria, fmt.Sprintf("an error that contains %q", s.errorText))
@@ -265,8 +287,22 @@ func (s *selector) describeCriteria() string {
 	return "with " + strings.Join(criteria, " and ")
 }
 
-// printMatches prints what a command has counted, unless its output is JSON. total describes the events of the summary.
+// selectionNote shows how a period or an ordering key was understood. It returns "" if the selection has neither.
+func (s *selector) selectionNote() string {
+	hasPeriod := !s.since.start.IsZero() || !s.until.end.IsZero()
+	switch {
+	case hasPeriod:
+		return "Selected: events " + s.describeCriteria() + " (UTC)."
+	case s.orderingKey != "":
+		return "Selected: events " + s.describeCriteria() + "."
+	}
+	return ""
+}
+
+// printMatches prints what a command has counted, unless its output is JSON, and then notes on its selection. total describes the
+// events of the summary.
 func (s *selector) printMatches(command *cobra.Command, summary triage.Summary, total string) {
+	defer printNotes(command, s.selectionNote(), sharedKeyNote(s.orderingKey, summary))
 	if s.json {
 		return
 	}
@@ -339,12 +375,30 @@ type errorCount struct {
 }
 
 func (s *selector) outcomeOf(ctx context.Context, summary triage.Summary, err error) outcome {
-	o := outcome{DryRun: s.dryRun, Interrupted: err != nil && ctx.Err() != nil, Errors: []errorCount{}}
+	o := outcome{DryRun: s.dryRun, Interrupted: err != nil && ctx.Err() != nil, Errors: frequentErrors(summary)}
 	o.Failed = err != nil && !o.Interrupted
-	for _, group := range largestGroups(summary, maxConfirmedGroups) {
-		o.Errors = append(o.Errors, errorCount{Error: group.Reason, Count: group.Count, Sources: group.Sources})
-	}
 	return o
+}
+
+// frequentErrors has one element for each text. Held messages therefore share theirs with the others that have no error.
+func frequentErrors(summary triage.Summary) []errorCount {
+	counts := []errorCount{}
+	var withoutError errorCount
+	for _, group := range summary.Groups {
+		if group.Reason != "" {
+			counts = append(counts, errorCount{Error: group.Reason, Count: group.Count, Sources: group.Sources})
+			continue
+		}
+		withoutError.Count += group.Count
+		withoutError.Sources = append(withoutError.Sources, group.Sources...)
+	}
+	if withoutError.Count > 0 {
+		slices.Sort(withoutError.Sources)
+		withoutError.Sources = slices.Compact(withoutError.Sources)
+		counts = slices.Insert(counts, 0, withoutError)
+	}
+	slices.SortStableFunc(counts, func(a, b errorCount) int { return cmp.Compare(b.Count, a.Count) })
+	return counts[:min(len(counts), maxConfirmedGroups)]
 }
 
 // progressLine is one line that is rewritten while a command works. It prints nothing unless its output is a terminal.

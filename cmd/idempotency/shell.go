@@ -54,13 +54,28 @@ func printDSNReminder(command *cobra.Command) {
 
 // commandLine returns the shell command that applies a subcommand to a key in the current table.
 func (a *application) commandLine(subcommand string, key store.Key) string {
-	words := []string{"idempotency", subcommand}
-	if a.config.Table != store.DefaultTable {
-		words = append(words, "--table", sanitize.ShellWord(a.config.Table))
-	}
+	words := a.commandWords(subcommand)
 	if strings.HasPrefix(key.Source, "-") || strings.HasPrefix(key.EventID, "-") {
 		words = append(words, "--")
 	}
 	words = append(words, sanitize.ShellWord(key.Source), sanitize.ShellWord(key.EventID))
 	return strings.Join(words, " ")
+}
+
+// orderingKeyLine is commandLine for the messages of an ordering key. The source may be empty.
+func (a *application) orderingKeyLine(subcommand string, sequence store.Sequence) string {
+	words := a.commandWords(subcommand)
+	if sequence.Source != "" {
+		words = append(words, "--source", sanitize.ShellWord(sequence.Source))
+	}
+	words = append(words, "--ordering-key", sanitize.ShellWord(sequence.OrderingKey))
+	return strings.Join(words, " ")
+}
+
+func (a *application) commandWords(subcommand string) []string {
+	words := []string{"idempotency", subcommand}
+	if a.config.Table != store.DefaultTable {
+		words = append(words, "--table", sanitize.ShellWord(a.config.Table))
+	}
+	return words
 }

@@ -31,7 +31,8 @@ For some sources, the stored ID has more parts:
 
 If the ID arrived with different payloads, the others are listed under "also".
 "ordering" has a message's ordering key, the message that it waits for, and how
-many it holds back.
+many it holds back. If ID is an ordering key, show suggests the command that
+lists its messages.
 
 Only pending messages and dead letters have a payload. On a terminal, --payload
 prints its URL, headers and first 64 KiB. A file or a pipe gets only the body,
@@ -145,6 +146,12 @@ func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) er
 	events, err := s.findExact(db, typed)
 	if err != nil {
 		return err
+	}
+	isTypedKey := func(sequence store.Sequence) bool { return sequence.OrderingKey == typed.EventID }
+	nextStepsHaveKey := len(events) == 1 && slices.ContainsFunc(sequencesOf(events[0]), isTypedKey)
+	printsData := len(events) > 0 && (s.json || s.showsPayload) // A script should not wait for a hint.
+	if !nextStepsHaveKey && !printsData {
+		defer s.suggestOrderingKey(command, typed)
 	}
 	if len(events) > 0 {
 		err := s.showExact(command, events, typed)

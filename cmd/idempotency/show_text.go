@@ -272,6 +272,9 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 	if held, isHeld := heldMessage(event); isHeld {
 		suggestions = append(suggestions, suggestion{purpose: "See the message that it waits for", line: s.commandLine("show", held.WaitsForKey())})
 	}
+	for _, sequence := range sequencesOf(event) {
+		suggestions = append(suggestions, suggestion{purpose: "List the messages with its ordering key", line: s.orderingKeyLine("list", sequence)})
+	}
 	retryable := slices.DeleteFunc(slices.Clone(event.Messages), func(m triage.Event) bool { return m.Kind&triage.Retryable == 0 })
 	switch {
 	case len(retryable) == 0 || event.IsCommitted() || event.Holder != nil:
@@ -279,6 +282,9 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 		suggest("Check that the event was never processed, fix the cause, then retry it", "retry --force")
 	default:
 		suggest("Fix the cause, then retry the event", "retry")
+		if event.CheckRetryLast() == nil && slices.ContainsFunc(retryable, blocksItsKey) {
+			suggest("If it needs a later message to run first, move it to the end of its key", "retry --last")
+		}
 	}
 	if event.Has(triage.Cancellable) && !event.IsCommitted() {
 		suggest("If the message must not run, cancel it", "cancel")
@@ -302,6 +308,9 @@ func heldMessage(event triage.Record) (triage.Event, bool) {
 	}
 	return triage.Event{}, false
 }
+
+// blocksItsKey reports whether a message is the first of its ordering key, and others wait for it.
+func blocksItsKey(message triage.Event) bool { return message.WaitsFor == "" && message.HoldsBack > 0 }
 
 const stalledAdvice = "Workers are not keeping up, or none is running. Check that a process calls Inbox.Run with a handler for the source."
 
