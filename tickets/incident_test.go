@@ -168,7 +168,7 @@ func link(t *testing.T, h http.Handler, target, after, label string) string {
 	t.Helper()
 	_, _, body := get(t, h, target)
 	_, rest, _ := strings.Cut(body, after)
-	match := regexp.MustCompile(`href="([^"]*)">(?:<bdi>)?` + regexp.QuoteMeta(label) + `<`).FindStringSubmatch(rest)
+	match := regexp.MustCompile(`href="([^"]*)">(?:<bdi[^>]*>)?` + regexp.QuoteMeta(label) + `<`).FindStringSubmatch(rest)
 	if match == nil {
 		t.Fatalf("%s: got a page without a link %q after %q:\n%s", target, label, after, body)
 	}

@@ -22,6 +22,11 @@
 // An action shows a count to confirm, and excludes later events, so it is safe to repeat one that was interrupted. A
 // retry schedules 100 messages per second. It skips those whose keys may have expired, unless you select Force.
 //
+// # Ordering keys
+//
+// To find the unprocessed messages of an ordering key, search for the exact key, or follow its link in a list. A list whose
+// messages have ordering keys can also be filtered by one, which limits its actions to that key.
+//
 // # Middleware and proxies
 //
 // Actions are POST requests that [http.CrossOriginProtection] guards, so exempt the route from middleware that requires

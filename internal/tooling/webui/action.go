@@ -162,6 +162,7 @@ func (r actionRequest) String() string {
 	addText("source", r.Selection.Source)
 	addText("event", r.Selection.EventID)
 	addText("id_contains", r.Selection.IDContains)
+	addText("ordering_key", r.Selection.OrderingKey)
 	addFlag("one_payload", r.Selection.BodyHash != [32]byte{})
 	addTime("since", r.Selection.Since)
 	addTime("until", r.Selection.Until)
@@ -188,6 +189,18 @@ type actionResult struct {
 	Missed int64
 
 	Interrupted bool
+}
+
+// ResultDeadURL and ResultPendingURL link to the list to which an action has moved its messages.
+func (p *page) ResultDeadURL() string    { return p.resultURL(deadView) }
+func (p *page) ResultPendingURL() string { return p.resultURL(pendingView) }
+
+// resultURL keeps the ordering key, so that the next action does not select the messages of other keys.
+func (p *page) resultURL(v *view) string {
+	if p.Filter.OrderingKey == "" {
+		return "?" + v.Parameter
+	}
+	return keyFilter(v, p.Filter.Source, p.Filter.OrderingKey).URL()
 }
 
 func (r actionResult) query() url.Values {

@@ -53,7 +53,7 @@ func (p *page) ListingCommands() []string {
 	return p.ActionCommands(f)
 }
 
-// ActionCommands returns the commands for the actions on an event, or on a selection by source, time and error.
+// ActionCommands returns the commands for the actions on an event, or on a selection by source, ordering key, time and error.
 func (p *page) ActionCommands(f filter) []string {
 	arguments := filterFlags(f)
 	switch {
@@ -84,6 +84,9 @@ func filterFlags(f filter) []string {
 	var flags []string
 	if f.Source != "" {
 		flags = append(flags, "--source", f.Source)
+	}
+	if f.OrderingKey != "" {
+		flags = append(flags, "--ordering-key", f.OrderingKey)
 	}
 	if !f.Since.IsZero() {
 		flags = append(flags, "--since", f.Since.Format(time.RFC3339))

@@ -87,7 +87,7 @@ func (f filter) actions() []*action {
 }
 
 // filterParameters are the query parameters of a filter, other than its view.
-var filterParameters = []string{"source", "id", "event", "message", "since", "until", "error", "group"}
+var filterParameters = []string{"source", "id", "event", "message", "since", "until", "error", "group", orderingKeyParameter}
 
 // maxParameterBytes is more than any stored ID, and as much as a stored error.
 const maxParameterBytes = 4096
@@ -100,7 +100,16 @@ func parseFilter(v *view, query url.Values) (filter, error) {
 	f.IDContains = query.Get("id")
 	f.ErrorContains = query.Get("error")
 	f.Group = query.Get("group")
+	f.OrderingKey = query.Get(orderingKeyParameter)
 
+	if query.Has(orderingKeyParameter) {
+		if !v.InInbox() {
+			return f, invalidParameter(orderingKeyParameter, "applies only to dead letters and pending messages")
+		}
+		if err := checkOrderingKey(f.OrderingKey); err != nil {
+			return f, err
+		}
+	}
 	for _, name := range filterParameters {
 		value := query.Get(name)
 		switch {
@@ -190,6 +199,8 @@ func (f filter) query() url.Values {
 		"until":  f.UntilInput(),
 		"error":  f.ErrorContains,
 		"group":  f.Group,
+
+		orderingKeyParameter: f.OrderingKey,
 	} {
 		if value != "" {
 			query.Set(name, value)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -25,6 +26,11 @@ type listing struct {
 
 	// Failing is the number of pending messages that have failed. It is a lower bound if the groups are partial.
 	Failing int64
+
+	// Held is likewise the number of those that are held back.
+	Held int64
+
+	hasOrderingKeys bool
 
 	Groups groupList
 
@@ -59,6 +65,9 @@ type groupRow struct {
 // loadListing loads one page of a view, and the groups of all of its pages.
 func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	query.Set("source", p.Source)
+	if isBlankField := slices.Equal(query[orderingKeyParameter], []string{""}); isBlankField {
+		query.Del(orderingKeyParameter)
+	}
 	if err := p.loadFilter(query); err != nil {
 		return err
 	}
@@ -104,9 +113,15 @@ func (p *page) loadFilter(query url.Values) error {
 	if err := p.checkErrorAccess(p.Filter.Selection); err != nil {
 		return err
 	}
-	switch {
-	case !p.Filter.View.InInbox():
+	if !p.Filter.View.InInbox() {
 		return p.tables.Failures
+	}
+	return p.checkInbox()
+}
+
+// checkInbox returns an error unless the inbox can be read.
+func (p *page) checkInbox() error {
+	switch {
 	case p.tables.LacksInbox():
 		return &requestError{status: http.StatusNotFound, message: "This database has no inbox table, so it has no dead letters or pending messages."}
 	case p.tables.Inbox != nil:
@@ -158,8 +173,11 @@ func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
 		Count:        summary.Total(),
 		IsLowerBound: summary.Partial,
 		Failing:      summary.Failing,
+		Held:         summary.Held,
 		Groups:       p.newGroupList(summary),
 		Actions:      p.actionLinks(present),
+
+		hasOrderingKeys: summary.Ordered > 0,
 	}
 }
 
@@ -184,6 +202,11 @@ func (p *page) newGroupList(summary triage.Summary) groupList {
 // HidesErrors reports whether the errors of the current view are hidden. Those of failures never are: the application
 // decides what they contain.
 func (p *page) HidesErrors() bool { return p.Filter.View.InInbox() && !p.Errors.Enabled }
+
+// HasOrderingKeyField reports whether the form of a list has that filter. Most applications have no ordering keys.
+func (p *page) HasOrderingKeyField() bool {
+	return p.Filter.OrderingKey != "" || p.Listing != nil && p.Listing.hasOrderingKeys
+}
 
 // SourceNames describes the sources of a group.
 func (g groupRow) SourceNames() string {

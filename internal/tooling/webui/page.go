@@ -65,6 +65,9 @@ type page struct {
 	Failures results
 	Messages results
 
+	// KeyMatch is set if the text of the search is also the ordering key of some messages.
+	KeyMatch *keyMessages
+
 	// IsOlderPage is set on every page of results except the first.
 	IsOlderPage bool
 
@@ -87,6 +90,7 @@ type page struct {
 	Event        *event
 	Listing      *listing
 	Confirmation *confirmation
+	KeyPage      *keyMessages
 
 	// Backlog is nil unless the page has needed it.
 	Backlog *backlog
@@ -109,8 +113,9 @@ func (p *page) load(ctx context.Context, location *url.URL) error {
 	if p.Actions.Enabled {
 		p.Result = parseActionResult(query)
 	}
+	hasFilter := p.Filter.View != nil || query.Has(orderingKeyParameter)
 	switch {
-	case queryErr != nil && p.Filter.View != nil: // A lost parameter would widen the filter.
+	case queryErr != nil && hasFilter: // A lost parameter would widen the filter.
 		return badRequest("The URL is malformed.")
 	case query.Has("confirm"):
 		return p.loadConfirmation(ctx, query)
@@ -122,6 +127,8 @@ func (p *page) load(ctx context.Context, location *url.URL) error {
 		p.ID = sanitize.Trim(parameter(query, "event")) // An ID without a source does not identify a key.
 	case p.Filter.View != nil:
 		return p.loadListing(ctx, query)
+	case query.Has(orderingKeyParameter):
+		return p.loadOrderingKey(ctx, query)
 	}
 	return p.loadResults(ctx, query)
 }
@@ -197,6 +204,9 @@ func (p *page) loadDetails(ctx context.Context, query url.Values) error {
 // loadResults runs the search. A single match is shown in detail, and a search without filters is the overview page.
 func (p *page) loadResults(ctx context.Context, query url.Values) error {
 	if err := p.search(ctx, parseCursor(query)); err != nil {
+		return err
+	}
+	if err := p.searchOrderingKey(ctx, query.Get("id")); err != nil {
 		return err
 	}
 	if key, ok := p.onlyMatch(); ok {

@@ -34,7 +34,9 @@ var pageTemplate = template.Must(template.New("page.html").Funcs(template.FuncMa
 	"text":    sanitize.Text,
 	"excerpt": func(text string) string { return sanitize.Excerpt(text, maxExcerpt) },
 
-	"maxScanned": func() int64 { return triage.MaxScanned },
+	"orderingKey":    describeOrderingKey,
+	"orderingKeyURL": orderingKeyURL,
+	"maxScanned":     func() int64 { return triage.MaxScanned },
 }).ParseFS(templates, "templates/*.html"))
 
 // maxExcerpt is the number of characters of an error in a list.

@@ -87,6 +87,9 @@ type row struct {
 	// State is set for a message.
 	State string
 
+	// OrderingKey is empty unless a message has one.
+	OrderingKey string
+
 	// Attempts is the number of failed deliveries, or of a message's attempts.
 	Attempts int64
 }
@@ -112,7 +115,7 @@ func keyRows(keys []store.KeySummary) []row {
 func (p *page) eventRows(events []triage.Event) []row {
 	var rows []row
 	for _, e := range events {
-		r := row{Key: e.Key, At: e.FailedAt, Summary: triage.DescribeReason(p.redact(e).Reason()), Attempts: e.Attempts}
+		r := row{Key: e.Key, At: e.FailedAt, Summary: triage.DescribeReason(p.redact(e).Reason()), Attempts: e.Attempts, OrderingKey: e.OrderingKey}
 		switch {
 		case e.State == triage.Dead:
 			r.State = "dead letter"

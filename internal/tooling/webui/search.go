@@ -181,16 +181,16 @@ func (p *page) queryFailures(ctx context.Context, filter store.Filter) ([]store.
 }
 
 // HasResults reports whether the search found any events, failures or messages.
-func (p *page) HasResults() bool { return len(p.resultRows()) > 0 }
+func (p *page) HasResults() bool { return len(p.resultRows()) > 0 || p.KeyMatch != nil }
 
 func (p *page) resultRows() []row {
 	return slices.Concat(p.Events.Rows, p.Failures.Rows, p.Messages.Rows)
 }
 
-// onlyMatch returns the result of a search by ID, if all of its rows are about one event.
+// onlyMatch returns the result of a search by ID, if all of its rows are about one event and it has found no ordering key.
 func (p *page) onlyMatch() (store.Key, bool) {
 	rows := slices.CompactFunc(p.resultRows(), func(a, b row) bool { return a.Key == b.Key })
-	if p.ID == "" || p.IsOlderPage || len(rows) != 1 {
+	if p.ID == "" || p.IsOlderPage || p.KeyMatch != nil || len(rows) != 1 {
 		return store.Key{}, false
 	}
 	return rows[0].Key, true

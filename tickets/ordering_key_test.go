@@ -1,0 +1,135 @@
+package tickets_test
+
+import (
+	"errors"
+	"html"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/tickets"
+)
+
+// block adds a dead letter of the source "shopify", and messages that it holds back.
+func (i *incident) block(key, dead string, held ...string) {
+	i.t.Helper()
+	i.deliverMessage(inbox.Message{Source: "shopify", ID: dead, OrderingKey: key}, idempotency.Permanent(errors.New("no such order")))
+	for _, id := range held {
+		i.deliverMessage(inbox.Message{Source: "shopify", ID: id, OrderingKey: key}, nil)
+	}
+}
+
+func TestPagesLeadToTheMessagesOfAnOrderingKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.block("1234", "paid", "shipped")
+		i.block("12345", "other")
+		i.kill("shopify", "bug", "evt-1234")
+		h := tickets.Handler(i.db)
+
+		targets := []string{"/?id=1234", "/?id=+1234%0A"}
+		for _, from := range []string{"/?dead", "/?pending", "/?source=shopify", "/?source=shopify&event=paid"} {
+			targets = append(targets, link(t, h, from, "<main>", "1234"))
+		}
+		for _, target := range targets {
+			checkPages(t, h, []pageCheck{{target: target, want: []string{">paid<", ">shipped<"}, notWant: []string{">other<", "no such order"}}})
+		}
+		checkPages(t, h, []pageCheck{
+			{target: "/?id=12345", want: []string{">other<"}, notWant: []string{"No events match"}},
+			{target: "/?ordering_key=1234&source=github", want: []string{"No unprocessed messages"}},
+			{target: "/?dead&ordering_key=", want: []string{">3 dead letters<", `name="ordering_key"`}},
+			{target: "/?dead&id=evt", notWant: []string{"rdering"}},
+		})
+
+		h = i.ui(allEnabled)
+		submit(t, h, confirm(t, h, "/?confirm=discard&dead&id=1234", "Discard 1 dead letter?"))
+		i.wantDead("other", "paid")
+	})
+}
+
+func TestActionsKeepTheExactOrderingKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.block("order", "other-1", "other-2")
+		h := i.ui(allEnabled)
+		for key, shown := range map[string]string{"Order": "Order", " order": `" order"`, "order ": `"order "`, " ": `" "`, "<b>&id=#'": "<b>&id=#'"} {
+			i.block(key, "paid", "shipped")
+			search := "/?id=" + url.QueryEscape(key)
+			pending := link(t, h, search, "<main>", "View its pending messages")
+			dead := link(t, h, search, "<main>", "View its dead letters")
+			cancel := link(t, h, pending, "<main>", "Cancel all matching")
+			checkPages(t, h, []pageCheck{
+				{target: pending, want: []string{`name="ordering_key" value="` + html.EscapeString(key) + `"`}, notWant: []string{"<b>"}},
+				{target: cancel, want: []string{">" + html.EscapeString(shown) + "<"}},
+			})
+			submit(t, h, confirm(t, h, link(t, h, dead, "no such order", "Retry"), "Retry 1 dead letter?"), html.EscapeString(shown))
+			i.wantDead("other-1")
+			submit(t, h, confirm(t, h, cancel, "Cancel 2 pending messages?"), `are <a href="?dead=&amp;ordering_key=`)
+			submit(t, h, confirm(t, h, link(t, h, dead, "<main>", "Discard all matching"), "Discard 2 dead letters?"))
+			i.wantIDs("idempotency_keys_inbox", "other-1", "other-2")
+			if want := "ordering_key=" + strconv.Quote(key); !strings.Contains(i.log.String(), want) {
+				t.Errorf("got a log without %s:\n%s", want, &i.log)
+			}
+		}
+	})
+}
+
+func TestPagingAndCommandsKeepTheOrderingKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("shopify", "bug", "a-other")
+		i.copyDeadLetter(51)
+		execSQL(t, i.db, "UPDATE idempotency_keys_inbox SET ordering_key = 'it''s $x ', ordering_position = 1 WHERE event_id <> 'a-other'")
+		h := tickets.Handler(i.db)
+		target := "/?dead&ordering_key=" + url.QueryEscape("it's $x ")
+		flag := html.EscapeString(` --ordering-key 'it'\''s $x '`)
+		checkPages(t, h, []pageCheck{
+			{target: target, want: []string{"list --dead" + flag, "retry" + flag, "discard" + flag}, notWant: []string{"--all"}},
+			{target: link(t, h, target, "<main>", "Next page"), want: []string{"Showing 1<"}, notWant: []string{"a-other"}},
+		})
+	})
+}
+
+func TestInvalidOrderingKeyIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		h := newTypicalIncident(t).ui(allEnabled)
+		for _, page := range []string{"/?", "/?dead&", "/?pending&", "/?confirm=discard&dead&", "/?confirm=cancel&pending&"} {
+			for _, key := range []string{"%00", "%FF", "%0A", "%EF%BB%BF", strings.Repeat("k", 256), "&ordering_key=a", "a&ordering_key=b"} {
+				wantStatus(t, h, page+"ordering_key="+key, http.StatusBadRequest, "ordering")
+			}
+		}
+		wantStatus(t, h, "/?ordering_key=", http.StatusBadRequest, "is empty")
+		wantStatus(t, h, "/?ordering_key=a&source=%zz", http.StatusBadRequest, "malformed")
+		wantStatus(t, h, "/?confirm=discard&dead&ordering_key=", http.StatusBadRequest, "is empty")
+		wantStatus(t, h, "/?confirm=dismiss&failed&ordering_key=a", http.StatusBadRequest, "applies only to")
+	})
+}
+
+func TestOrderingKeySelectsNothingWithoutItsMigration(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := testsql.Open(t, testdb.Of(t).FirstInboxDSN(t))
+		in, err := inbox.New(db, inbox.Config{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := in.Add(db, inbox.Message{Source: "shopify", ID: "paid"}); err != nil {
+			t.Fatal(err)
+		}
+		h := tickets.NewHandler(db, allEnabled)
+		wantStatus(t, h, "/?id=paid", http.StatusOK, "Pending.")
+		wantStatus(t, h, "/?ordering_key=paid", http.StatusOK, "No unprocessed messages")
+		wantStatus(t, h, "/?confirm=cancel&pending&ordering_key=paid", http.StatusOK, "Nothing to cancel")
+		wantStatus(t, tickets.Handler(open(t)), "/?ordering_key=paid", http.StatusNotFound, "no inbox table")
+	})
+}
