@@ -11,8 +11,10 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -131,5 +133,25 @@ func TestOrderingKeySelectsNothingWithoutItsMigration(t *testing.T) {
 		wantStatus(t, h, "/?ordering_key=paid", http.StatusOK, "No unprocessed messages")
 		wantStatus(t, h, "/?confirm=cancel&pending&ordering_key=paid", http.StatusOK, "Nothing to cancel")
 		wantStatus(t, tickets.Handler(open(t)), "/?ordering_key=paid", http.StatusNotFound, "no inbox table")
+	})
+}
+
+func TestRetryConfirmationStatesItsLimits(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.block("1234", "paid", "shipped")
+		i.kill("github", store.NoOrderingKeyPrefix+"secret", "push")
+		const rate = "rate does not limit them"
+		checkPages(t, i.ui(tickets.Options{AllowActions: true}), []pageCheck{
+			{target: "/?confirm=retry&dead&source=shopify", want: []string{rate}, notWant: []string{"without order"}},
+			{target: "/?confirm=retry&dead&source=github", want: []string{"runs 1 message without order"}, notWant: []string{rate, "secret"}},
+			{target: "/?source=github&event=push", want: []string{"without order"}, notWant: []string{"secret"}},
+			{
+				target: "/?confirm=retry&dead&since=2020-01-02T11:35:00-05:00&until=2100-01-01",
+				want:   []string{"2020-01-02 16:35:00 UTC", "2100-01-01 00:00:00 UTC"},
+			},
+			{target: "/", want: []string{`See <a href="` + triage.Runbook + `#dead-letters">`}},
+		})
 	})
 }

@@ -24,6 +24,9 @@ type confirmation struct {
 	// Cancelled is the number of cancelled messages that a retry would release.
 	Cancelled int64
 
+	// Unordered is the number of messages that a retry would run without order, because their ordering keys were not stored.
+	Unordered int64
+
 	// HasOrderingKeys reports that the action also affects the messages that the selected ones hold back.
 	HasOrderingKeys bool
 
@@ -77,6 +80,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	if requested == retryAction {
 		c.Expired = summary.Expired
 		c.Cancelled = summary.Cancelled
+		c.Unordered = summary.Unordered
 		c.Duration = triage.Spread(c.Count, triage.DefaultRate).Round(time.Second)
 	}
 	switch {

@@ -16,6 +16,9 @@ const maxMessages = 10
 type message struct {
 	triage.Event
 
+	// IsUnordered is the result of LacksOrderingKey, which needs the error, even if that is hidden.
+	IsUnordered bool
+
 	// Target has the actions that apply to the message, if any.
 	Target *target
 
@@ -43,7 +46,7 @@ func (p *page) loadMessages(ctx context.Context, e *event) error {
 	e.OmittedMessages = int64(len(found) - len(shown))
 
 	for _, stored := range shown {
-		m := message{Event: p.redact(stored)}
+		m := message{Event: p.redact(stored), IsUnordered: stored.LacksOrderingKey()}
 		f := newFilter(m.view(), e.Key)
 		if len(found) > 1 {
 			f.BodyHash = stored.BodyHash
