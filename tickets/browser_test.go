@@ -52,8 +52,8 @@ func TestPageInABrowser(t *testing.T) {
 	}
 }
 
-// recovery uses the UI as an operator would, and records each page's first heading and how the browser rendered it.
-const recovery = `<!doctype html><meta charset=utf-8><body><iframe width="%d" height="900"></iframe><script>
+// operator runs some steps in the UI, and records each page's first heading and how the browser rendered it.
+const operator = `<!doctype html><meta charset=utf-8><body><iframe width="%d" height="900"></iframe><script>
 const frame = document.querySelector('iframe');
 const find = (selector, text) => [...frame.contentDocument.querySelectorAll(selector)].find(e => e.textContent.includes(text));
 const step = act => new Promise(loaded => { frame.onload = loaded; act(); }).then(() => {
@@ -64,6 +64,11 @@ const step = act => new Promise(loaded => { frame.onload = loaded; act(); }).the
 const click = (selector, text) => step(() => find(selector, text).click());
 (async () => {
 	await step(() => frame.src = '/admin/events');
+	%s
+})().catch(error => document.body.append(error));
+</script>`
+
+const recovery = `
 	await click('nav a', 'Pending');
 	await click('nav a', 'Dead letters');
 	await click('td.id a', 'markup');
@@ -79,8 +84,7 @@ const click = (selector, text) => step(() => find(selector, text).click());
 	await click('nav a', 'Failures');
 	await click('a.button', 'Dismiss all');
 	await click('main button', 'Dismiss');
-})().catch(error => document.body.append(error));
-</script>`
+`
 
 // The forms pass the content security policy and the cross-origin check, also behind a router that changes the path.
 func TestRecoveryInABrowser(t *testing.T) {
@@ -95,7 +99,7 @@ func TestRecoveryInABrowser(t *testing.T) {
 		)
 		mux := http.NewServeMux()
 		mux.Handle("/admin/events", http.StripPrefix("/admin", i.ui(allEnabled)))
-		mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, recovery, width) })
+		mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, operator, width, recovery) })
 		server := httptest.NewServer(mux)
 		dom := html.UnescapeString(browse(t, server.URL))
 		server.Close()
@@ -107,6 +111,46 @@ func TestRecoveryInABrowser(t *testing.T) {
 			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
 		}
 		i.wantDead("sh-2", "sh-3")
+	}
+}
+
+const recoveryOfAKey = `
+	find('label', 'Event ID').control.value = %q;
+	await click('header button', 'Search');
+	await click('td.id a', 'paid');
+	await click('a.button', 'Retry last');
+	await click('main button', 'Retry');
+	await click('dd a', 'WWW');
+	await click('main a', 'View its pending');
+	await click('header button', 'Filter');
+	await click('a.button', 'Cancel all');
+	await click('main button', 'Cancel');
+`
+
+// The longest key fits on a phone, and keeps its spaces in the forms.
+func TestOrderingKeyInABrowser(t *testing.T) {
+	t.Parallel()
+	key := " <b>" + strings.Repeat("W", 250) + " "
+	for _, width := range []int{360, 1280} {
+		i := newIncident(t)
+		i.block(key, "paid", "created")
+		i.block(strings.TrimSpace(key), "other-1", "other-2")
+		mux := http.NewServeMux()
+		mux.Handle("/admin/events", i.ui(allEnabled))
+		mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) {
+			fmt.Fprintf(w, operator, width, fmt.Sprintf(recoveryOfAKey, key))
+		})
+		server := httptest.NewServer(mux)
+		dom := html.UnescapeString(browse(t, server.URL))
+		server.Close()
+
+		heading := fmt.Sprintf("[Ordering key %q]", key)
+		want := heading + "[paid][Retry 1 message last?][Moved and retried 1 message]" +
+			heading + "[2 pending messages][2 pending messages][Cancel 2 pending messages?][Cancelled 2 messages]"
+		if !strings.Contains(dom, want) {
+			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
+		}
+		i.wantDead("created", "other-1", "paid")
 	}
 }
 

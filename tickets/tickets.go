@@ -25,7 +25,8 @@
 // # Ordering keys
 //
 // To find the unprocessed messages of an ordering key, search for the exact key, or follow its link in a list. A list whose
-// messages have ordering keys can also be filtered by one, which limits its actions to that key.
+// messages have ordering keys can also be filtered by one, which limits its actions to that key. On the page of a failed
+// message that holds others back, "Retry last" moves it behind them.
 //
 // # Middleware and proxies
 //

@@ -3,6 +3,7 @@ package webui
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -40,7 +41,7 @@ var (
 
 // actionNamed returns nil for an unknown name.
 func actionNamed(name string) *action {
-	for _, a := range []*action{retryAction, cancelAction, discardAction, dismissAction} {
+	for _, a := range []*action{retryAction, retryLastAction, cancelAction, discardAction, dismissAction} {
 		if a.Name == name {
 			return a
 		}
@@ -48,11 +49,23 @@ func actionNamed(name string) *action {
 	return nil
 }
 
+// Verb names the action in a sentence.
+func (a *action) Verb() string { return strings.ToLower(a.Label) }
+
+// Retries reports whether the action makes messages due.
+func (a *action) Retries() bool { return a == retryAction || a == retryLastAction }
+
+func (a *action) appliesTo(v *view) bool { return a.changes&v.kind != 0 }
+
 // actionLink leads to the confirmation of an action.
 type actionLink struct {
 	*action
 
 	URL string
+}
+
+func (a *action) link(f filter) actionLink {
+	return actionLink{action: a, URL: "?confirm=" + a.Name + "&" + f.query().Encode()}
 }
 
 // actionLinks returns the actions for the events of a filter, or none if actions are off.
@@ -62,7 +75,7 @@ func (p *page) actionLinks(f filter) []actionLink {
 	}
 	var links []actionLink
 	for _, a := range f.actions() {
-		links = append(links, actionLink{action: a, URL: "?confirm=" + a.Name + "&" + f.query().Encode()})
+		links = append(links, a.link(f))
 	}
 	return links
 }
@@ -90,6 +103,11 @@ func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
 		h.db.Logger.Warn(ctx, "idempotency web UI: %v: stopped, changed=%d skipped=%d: %v", request, result.Changed, result.Skipped, err)
 	} else {
 		h.db.Logger.Warn(ctx, "idempotency web UI: %v: finished, changed=%d skipped=%d", request, result.Changed, result.Skipped)
+	}
+	var rejection *requestError
+	if errors.As(err, &rejection) {
+		h.renderError(ctx, w, h.newPage(ctx), "Action rejected", rejection)
+		return
 	}
 
 	// The URL stays relative. http.Redirect would add the request's path, which a router or a proxy may have changed.
@@ -124,9 +142,13 @@ func (h handler) run(ctx context.Context, request actionRequest) (actionResult, 
 	if err != nil {
 		return actionResult{}, err
 	}
+	retryOptions := triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate}
 	switch request.action {
 	case retryAction:
-		done, err := t.Retry(ctx, request.Selection, triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate})
+		done, err := t.Retry(ctx, request.Selection, retryOptions)
+		return actionResult{Changed: done.Total(), Skipped: done.Expired}, err
+	case retryLastAction:
+		done, err := retryLast(ctx, t, request.Selection, retryOptions)
 		return actionResult{Changed: done.Total(), Skipped: done.Expired}, err
 	case cancelAction:
 		done, err := t.Cancel(ctx, request.Selection, triage.CancelOptions{})

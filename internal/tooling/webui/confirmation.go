@@ -48,7 +48,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 		return featureOff("Actions are off. To enable them, use", p.Actions)
 	}
 	requested := actionNamed(query.Get("confirm"))
-	if p.Filter.View == nil || !slices.Contains(p.Filter.View.actions, requested) {
+	if p.Filter.View == nil || requested == nil || !requested.appliesTo(p.Filter.View) {
 		return badRequest("The URL does not specify an action that applies to its events.")
 	}
 	for name := range query {
@@ -62,8 +62,14 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	}
 
 	selection := p.Filter.selection()
-	if requested == retryAction {
+	switch requested {
+	case retryAction:
 		selection.Kinds &= triage.Retryable
+	case retryLastAction:
+		if err := p.checkRetryLast(ctx); err != nil {
+			return err
+		}
+		selection.Kinds = triage.Retryable // All payloads of an event move together, whichever list they are in.
 	}
 	var summary triage.Summary
 	var err error
@@ -77,7 +83,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	}
 
 	c := &confirmation{Action: requested, Count: summary.Total(), HasOrderingKeys: summary.Ordered > 0, Groups: p.newGroupList(summary)}
-	if requested == retryAction {
+	if requested.Retries() {
 		c.Expired = summary.Expired
 		c.Cancelled = summary.Cancelled
 		c.Unordered = summary.Unordered
@@ -100,6 +106,20 @@ func (p *page) Subject(count int64) string {
 		return plural(count, "waiting message")
 	}
 	return plural(count, p.Filter.View.Noun)
+}
+
+// Proposal describes the action and its events, such as "Retry 3 dead letters".
+func (p *page) Proposal() string {
+	c := p.Confirmation
+	if c.Action == retryLastAction {
+		return "Retry " + plural(c.Count, "message") + " last"
+	}
+	return c.Action.Label + " " + p.Subject(c.Count)
+}
+
+// NeedsForce reports whether the action would change nothing without force.
+func (c *confirmation) NeedsForce() bool {
+	return c.Expired == c.Count || c.Expired > 0 && c.Action == retryLastAction
 }
 
 // order is a confirmed action. The form sends it as one field with a checksum, so that a lost or damaged part cannot

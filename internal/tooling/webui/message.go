@@ -53,6 +53,7 @@ func (p *page) loadMessages(ctx context.Context, e *event) error {
 		}
 		f.Kinds = stored.Kind
 		m.Target = p.newTarget(f)
+		p.offerRetryLast(e.Record, m)
 		if p.Payloads.Enabled {
 			var err error
 			m.Payload, err = p.loadPayload(ctx, stored)

@@ -1,0 +1,73 @@
+package webui
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"slices"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// retryLastAction moves an event behind the others with its ordering key. It belongs to no view, because it applies only
+// to one whole event.
+var retryLastAction = &action{Name: "retry-last", Label: "Retry last", PastTense: "Moved and retried", subcommand: "retry", changes: triage.Retryable}
+
+// offerRetryLast adds the action to a failed message that holds others back.
+func (p *page) offerRetryLast(record triage.Record, m message) {
+	blocksKey := m.Kind&retryLastAction.changes != 0 && m.HoldsBack > 0
+	if !blocksKey || record.CheckRetryLast() != nil {
+		return
+	}
+	if p.Actions.Enabled {
+		m.Target.Actions = slices.Insert(m.Target.Actions, 1, retryLastAction.link(newFilter(m.view(), m.Key)))
+		return
+	}
+	arguments := slices.Concat([]string{"--last"}, keyArguments(m.Key.Source, m.Key.EventID))
+	m.Target.Commands = slices.Insert(m.Target.Commands, 1, p.command(retryLastAction.subcommand, arguments...))
+}
+
+// checkRetryLast rejects a confirmation unless its filter selects a whole event that can be moved.
+func (p *page) checkRetryLast(ctx context.Context) error {
+	key := store.Key{Source: p.Filter.Source, EventID: p.Filter.EventID}
+	if key.EventID == "" || p.Filter != newFilter(p.Filter.View, key) {
+		return badRequest("Only one whole event can be retried last. Use the button on its page.")
+	}
+	record, err := p.triage.Load(ctx, key)
+	if err != nil {
+		return err
+	}
+	return explainRetryLast(record.CheckRetryLast())
+}
+
+// retryLast changes nothing unless the event still has the confirmed failure. A repeated request would otherwise move it
+// behind the messages that have arrived since.
+func retryLast(ctx context.Context, t triage.Triage, confirmed triage.Selection, options triage.RetryOptions) (triage.Counts, error) {
+	record, err := t.Load(ctx, store.Key{Source: confirmed.Source, EventID: confirmed.EventID})
+	if err != nil {
+		return triage.Counts{}, err
+	}
+	if record.Has(triage.Running) {
+		return triage.Counts{}, explainRetryLast(triage.ErrRunning)
+	}
+	wasCounted := func(m triage.Event) bool {
+		failedAgain := m.FailedAt.After(confirmed.Counted.DeadLetter) && m.FailedAt.After(confirmed.Counted.Waiting)
+		return m.Kind&confirmed.Kinds != 0 && !failedAgain
+	}
+	if !slices.ContainsFunc(record.Messages, wasCounted) {
+		return triage.Counts{}, nil
+	}
+	done, err := t.RetryLast(ctx, confirmed, options)
+	return done, explainRetryLast(err)
+}
+
+// explainRetryLast turns the rejection of an event into an error for the user. It returns other errors unchanged.
+func explainRetryLast(err error) error {
+	for _, reason := range []error{triage.ErrRunning, triage.ErrNotOrdered, triage.ErrNotFailed} {
+		if errors.Is(err, reason) {
+			return &requestError{status: http.StatusConflict, message: "The event cannot be retried last, because " + reason.Error() + "."}
+		}
+	}
+	return err
+}
