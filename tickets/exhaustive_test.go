@@ -3,11 +3,13 @@
 package tickets_test
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -101,6 +103,29 @@ func TestTotals(t *testing.T) {
 				// This source is not in the menu, because its failure is not among the newest 1,000.
 				{target: "/?source=old&id=nothing", want: []string{"No events match"}, notWant: []string{"Unknown source"}},
 			})
+		})
+	})
+}
+
+func TestHeldMessagesHideNoFailure(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.deliverMessage(inbox.Message{Source: "shopify", ID: "poison", OrderingKey: "busy"}, errors.New("connection refused"))
+		i.copyDeadLetter(triage.MaxScanned + 10)
+		h := i.ui(allEnabled)
+		wantStatus(t, h, "/?pending", http.StatusOK, "More may be failing")
+
+		execSQL(t, i.db, `UPDATE idempotency_keys_inbox SET ordering_key = 'busy', ordering_position = 9000000000000000000,
+			held_until = run_at, attempts = 0, failed_at = NULL, last_error = '' WHERE event_id <> 'poison'`)
+		execSQL(t, i.db, "UPDATE idempotency_keys_inbox SET run_at = '2100-01-01 00:00:00.000000' WHERE event_id = 'poison'")
+		found := []string{">1 failing<", "connection refused", ">poison<", "all that are failing"}
+		checkPages(t, h, []pageCheck{
+			{target: "/?pending", want: found},
+			{target: "/?pending&error=refused", want: found},
+			{target: "/?pending&ordering_key=busy", want: found},
+			{target: "/?id=busy", want: []string{">poison<", "Showing 50 of 1,000&#43;"}},
+			{target: link(t, h, "/?pending", "<main>", "held back"), want: []string{"10,000+ held back"}, notWant: []string{">poison<", "one error"}},
 		})
 	})
 }

@@ -226,6 +226,9 @@ func (f filter) WithGroup(id string) filter {
 	return f
 }
 
+// IsHeldGroup reports whether the filter selects the messages that are held back.
+func (f filter) IsHeldGroup() bool { return f.Group == triage.HeldGroup }
+
 // HasMessage reports whether the filter selects one of an event's payloads.
 func (f filter) HasMessage() bool { return f.BodyHash != [32]byte{} }
 

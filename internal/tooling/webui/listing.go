@@ -24,10 +24,11 @@ type listing struct {
 	Count        int64
 	IsLowerBound bool
 
-	// Failing is the number of pending messages that have failed. It is a lower bound if the groups are partial.
-	Failing int64
+	// Failing is the number of pending messages that have failed. It is a lower bound if MayOmitFailing is set.
+	Failing        int64
+	MayOmitFailing bool
 
-	// Held is likewise the number of those that are held back.
+	// Held is the number of messages that are held back. It is a lower bound if the groups are partial.
 	Held int64
 
 	hasOrderingKeys bool
@@ -148,7 +149,7 @@ func (p *page) listFailed(ctx context.Context, before store.Cursor) (*listing, e
 	return p.newListing(found, summary), nil
 }
 
-// listPending lists the messages that are due first. There is no next page, because workers keep changing the order.
+// listPending lists the messages that run first. There is no next page, because workers keep changing the order.
 func (p *page) listPending(ctx context.Context) (*listing, error) {
 	found, err := p.triage.ListPending(ctx, p.Filter.selection(), pageSize)
 	if err != nil {
@@ -157,7 +158,8 @@ func (p *page) listPending(ctx context.Context) (*listing, error) {
 	summary := triage.SummaryOf(found.Events)
 	summary.Partial = found.Partial
 	if len(found.Events) >= pageSize {
-		found = triage.Page{Events: found.Events[:pageSize]}
+		found.Events = found.Events[:pageSize]
+		found.Partial = false
 	}
 	return p.newListing(found, summary), nil
 }
@@ -168,17 +170,28 @@ func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
 		present.Kinds &^= triage.Waiting
 	}
 	return &listing{
-		Rows:         p.eventRows(found.Events),
-		StoppedEarly: found.Partial,
-		Count:        summary.Total(),
-		IsLowerBound: summary.Partial,
-		Failing:      summary.Failing,
-		Held:         summary.Held,
-		Groups:       p.newGroupList(summary),
-		Actions:      p.actionLinks(present),
+		Rows:           p.eventRows(found.Events),
+		StoppedEarly:   found.Partial,
+		Count:          summary.Total(),
+		IsLowerBound:   summary.Partial,
+		Failing:        summary.Failing,
+		Held:           countHeld(summary),
+		MayOmitFailing: found.MayOmitFailing,
+		Groups:         p.newGroupList(summary),
+		Actions:        p.actionLinks(present),
 
 		hasOrderingKeys: summary.Ordered > 0,
 	}
+}
+
+// countHeld returns the size of the group. Unlike summary.Held, that includes the messages whose holds are due for renewal.
+func countHeld(summary triage.Summary) int64 {
+	for _, group := range summary.Groups {
+		if group.ID == triage.HeldGroup {
+			return group.Count
+		}
+	}
+	return 0
 }
 
 // newGroupList returns no groups if the errors are hidden.

@@ -24,7 +24,10 @@ type keyMessages struct {
 
 	OrderingKey string
 
-	// These link to the full lists, which have the actions. Each is empty if its list is.
+	// Partial is set if the search stopped early.
+	Partial bool
+
+	// These link to the full lists, which have the actions. There is no link to a list that is known to be empty.
 	DeadURL    string
 	PendingURL string
 }
@@ -85,11 +88,12 @@ func (p *page) listKeyMessages(ctx context.Context, key string) (*keyMessages, e
 	for i := range rows {
 		rows[i].OrderingKey = "" // The heading has it.
 	}
-	found := &keyMessages{results: newResults(rows, pageSize), OrderingKey: key}
-	if len(dead.Events) > 0 {
+	found := &keyMessages{results: newResults(rows, pageSize), OrderingKey: key, Partial: dead.Partial || pending.Partial}
+	found.isLowerBound = found.isLowerBound || found.Partial
+	if len(dead.Events) > 0 || dead.Partial {
 		found.DeadURL = deadFilter.URL()
 	}
-	if len(pending.Events) > 0 {
+	if len(pending.Events) > 0 || pending.Partial {
 		found.PendingURL = pendingFilter.URL()
 	}
 	return found, nil

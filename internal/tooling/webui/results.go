@@ -124,7 +124,7 @@ func (p *page) eventRows(events []triage.Event) []row {
 			r.State = "running"
 			r.Tone = toneInFlight
 			r.At = time.Time{}
-		case e.IsHeld():
+		case e.OrderingKey != "" && e.Group() == triage.HeldGroup:
 			r.State = "held back"
 			r.Tone = toneInFlight
 			r.At = time.Time{}
