@@ -26,6 +26,7 @@ func TestGalera(t *testing.T) {
 			assertDoctor(t, db, "galera")
 		}
 	})
+	c.run(t, "pool is writable after an aborted read", testWritableAfterAbortedRead)
 	c.run(t, "store contract", testStoreContract)
 	c.run(t, "node outside the majority", testNodeOutsideMajority)
 	c.run(t, "node killed and rejoined", testNodeKilledAndRejoined)
