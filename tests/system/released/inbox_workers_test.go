@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"sync/atomic"
 	"testing"
@@ -45,7 +46,7 @@ func TestMessagesAreProcessedOnceAcrossVersions(t *testing.T) {
 }
 
 // startInboxWorkers processes messages in the background until stop is called.
-func (p process) startInboxWorkers(attempts *lineCounter) (stop func()) {
+func (p process) startInboxWorkers(attempts io.Writer) (stop func()) {
 	p.t.Helper()
 	command := p.command("inbox", "work")
 	command.Stdout = attempts

@@ -56,6 +56,7 @@ func workUntilEOF(ctx context.Context, db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
+	app.lineSuffix = fmt.Sprint(" in process ", os.Getpid())
 	var attempts atomic.Int64
 	app.finish = func() error {
 		if fails := attempts.Add(1)%3 == 0; fails {
@@ -89,6 +90,8 @@ type inboxApp struct {
 	inbox    *inbox.Inbox
 	endpoint http.Handler
 	finish   func() error
+	// lineSuffix tells apart the processes that share an output.
+	lineSuffix string
 }
 
 func newInboxApp(db *gorm.DB, config inbox.Config) (*inboxApp, error) {
@@ -122,7 +125,7 @@ func (app *inboxApp) attempt(tx *gorm.DB, message inbox.Message, received string
 	if err := recordEffect(tx, message.Source+" "+message.ID); err != nil {
 		return err
 	}
-	fmt.Fprintf(os.Stdout, "attempt %d of %s\n", message.Attempt, received)
+	fmt.Fprintf(os.Stdout, "attempt %d of %s%s\n", message.Attempt, received, app.lineSuffix)
 	return app.finish()
 }
 
