@@ -371,6 +371,9 @@ func TestInboxMigrationOnCitus(t *testing.T) {
 		t.Fatalf("got warnings %q and error %v, want one warning that the inbox is not distributed", warnings, err)
 	}
 	_, remedy, _ := strings.Cut(warnings[0], ": run ")
+	if !strings.Contains(remedy, "'source'") {
+		t.Errorf("got the remedy %q, want it to distribute the inbox by source", remedy)
+	}
 	i.exec(remedy)
 	requireNoError(t, i.library().up())
 	i.assertComplete()

@@ -32,11 +32,15 @@ func MissingDistribution(ctx context.Context, q store.Querier, keys store.Table)
 	if err != nil || keysDistributed == inboxDistributed {
 		return "", err
 	}
-	local := keys
 	if keysDistributed {
-		local = keys.Inbox()
+		// A commit becomes visible on one node at a time, so the messages of an ordering key must share a node.
+		return distributeBy(keys.Inbox(), "source"), nil
 	}
-	return "SELECT create_distributed_table(" + store.QuoteLiteral(local.Quoted()) + ", 'event_id', shard_count => 4)", nil
+	return distributeBy(keys, "event_id"), nil
+}
+
+func distributeBy(table store.Table, column string) string {
+	return "SELECT create_distributed_table(" + store.QuoteLiteral(table.Quoted()) + ", '" + column + "', shard_count => 4)"
 }
 
 func regclass(table store.Table) string {

@@ -20,15 +20,24 @@ import (
 
 func TestContractOnCitus(t *testing.T) {
 	t.Parallel()
+	for _, column := range []string{"source", "event_id"} {
+		t.Run("inbox by "+column, func(t *testing.T) {
+			t.Parallel()
+			run(t, testdb.Citus(t), citusConfig(column))
+		})
+	}
+}
+
+func citusConfig(inboxColumn string) storetest.Config {
 	config := postgresConfig()
 	config.CreateInbox = func(ctx context.Context, pool *sql.DB) error {
 		if err := createInbox(ctx, pool); err != nil {
 			return err
 		}
-		_, err := pool.ExecContext(ctx, "SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4)")
+		_, err := pool.ExecContext(ctx, "SELECT create_distributed_table('idempotency_keys_inbox', $1, shard_count => 4)", inboxColumn)
 		return err
 	}
-	run(t, testdb.Citus(t), config)
+	return config
 }
 
 // Without a cluster, the statements for Citus run on PostgreSQL, and are checked for what Citus is known to reject.

@@ -139,9 +139,9 @@ func (s *inboxStorm) prepare(ctx context.Context) error {
 	return s.distribute(ctx)
 }
 
-// distribute distributes the inbox on Citus, as its keys are. An odd seed also distributes the application's tables.
+// distribute distributes the inbox on Citus, as the manual recommends. An odd seed also distributes the application's tables.
 func (s *inboxStorm) distribute(ctx context.Context) error {
-	statements := `SELECT create_distributed_table('idempotency_keys_inbox', 'event_id', shard_count => 4);`
+	statements := `SELECT create_distributed_table('idempotency_keys_inbox', 'source', shard_count => 4);`
 	if s.seed%2 == 1 {
 		statements += `SELECT create_distributed_table('purchases', 'event', shard_count => 6);
 			SELECT create_distributed_table('receipts', 'event', shard_count => 6);
