@@ -40,6 +40,8 @@ const (
 	unordered = -1
 	// brokenChange is the number of the change of a broken entity that becomes a dead letter.
 	brokenChange = 1
+	// fatalChange follows it, and kills its process after the commit, before the worker can resume the entity's last change.
+	fatalChange = brokenChange + 1
 
 	// timelyUnderFaults is how long after Add no attempt can have outlasted Timeout, even if the server's clock jumps. Nor can
 	// a shutdown have abandoned its handler, which takes a second.
@@ -60,6 +62,9 @@ type entity struct{ source, name string }
 func entityOf(source string, label any) entity {
 	return entity{source: source, name: fmt.Sprint(source, "-", label)}
 }
+
+// blockedEntity has a brokenChange and a fatalChange. No producer adds to it later, because a new message would resume it.
+func blockedEntity(source string) entity { return entityOf(source, "blocked") }
 
 // change is the body of a message.
 type change struct {
@@ -112,8 +117,17 @@ func (s *shop) applyChange(m inbox.Message) (func(*gorm.DB) error, error) {
 		if err := tx.Exec(`INSERT INTO entries VALUES (?, ?, ?, ?)`, m.ID, m.OrderingKey, string(token), predecessors).Error; err != nil {
 			return err
 		}
+		if isFatal := m.OrderingKey == blockedEntity(m.Source).name && predecessors == fatalChange; isFatal {
+			return idempotency.AfterCommit(tx, killBetweenMessages)
+		}
 		return s.failSometimes(tx)
 	}, err
+}
+
+func killBetweenMessages(context.Context) {
+	fmt.Println("killed between two messages of an ordering key")
+	_ = killSelf()
+	select {} // The signal is asynchronous, and the worker must not continue.
 }
 
 // observer is a mock service that times the runs of all workers with one clock.
@@ -350,9 +364,10 @@ func (s *inboxStorm) addChange(tx *gorm.DB, e entity, c change) error {
 }
 
 // blockAndRetry makes a dead letter in the middle of a sequence, and verifies that another key of its source goes on. It retries
-// the dead letter no sooner than retryAt. checkSequence finds any message that has overtaken it.
+// the dead letter no sooner than retryAt. checkSequence finds any message that has overtaken it, and checkInboxTable one that
+// stays held after fatalChange.
 func (s *inboxStorm) blockAndRetry(ctx context.Context, source string, retryAt time.Time) {
-	blocked := entityOf(source, "blocked")
+	blocked := blockedEntity(source)
 	bystander := entityOf(source, "bystander")
 	s.observer.broken.Store(blocked.name, true)
 	var deadLetter string
@@ -360,7 +375,7 @@ func (s *inboxStorm) blockAndRetry(ctx context.Context, source string, retryAt t
 	adds := func(e entity) func(context.Context) bool {
 		return func(ctx context.Context) bool {
 			err := s.orm.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
-				_, err := s.addInOrder(tx, e, brokenChange+2)
+				_, err := s.addInOrder(tx, e, fatalChange+2)
 				return err
 			})
 			return err == nil
