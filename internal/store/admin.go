@@ -119,10 +119,10 @@ type markedError struct {
 
 func (e markedError) Unwrap() []error { return []error{e.error, e.sentinel} }
 
-// RunAdminTx calls fn in a new read-only transaction on db, which it then rolls back.
-func RunAdminTx(ctx context.Context, db *gorm.DB, isolation sql.IsolationLevel, fn func(tx gorm.ConnPool) error) error {
+// RunAdminTx calls fn in a new transaction on db, which it then rolls back.
+func RunAdminTx(ctx context.Context, db *gorm.DB, opts *sql.TxOptions, fn func(tx gorm.ConnPool) error) error {
 	session := db.Session(&gorm.Session{NewDB: true, Context: ctx})
-	tx := session.Begin(&sql.TxOptions{Isolation: isolation, ReadOnly: true})
+	tx := session.Begin(opts)
 	if tx.Error != nil {
 		return tx.Error
 	}

@@ -34,24 +34,6 @@ func DiscardOnEnd(tx any) (keep func()) {
 	}
 }
 
-// DiscardIfEndFails makes database/sql close the connection if the commit or rollback of tx returns an error. That includes
-// the rollback after its context has ended, whose error no caller sees.
-func DiscardIfEndFails(tx any) {
-	fields, ok := fieldsOf(tx)
-	if !ok {
-		return
-	}
-	fields.ifOpen(func() {
-		release := *fields.release
-		*fields.release = func(err error) {
-			if err != nil {
-				err = driver.ErrBadConn
-			}
-			release(err)
-		}
-	})
-}
-
 // AfterEnd calls fn when tx has committed or rolled back, on the goroutine that ends it. It returns false, and never
 // calls fn, if tx has ended already or cannot be intercepted.
 func AfterEnd(tx any, fn func()) (registered bool) {

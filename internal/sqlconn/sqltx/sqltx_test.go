@@ -4,7 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
-	"errors"
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
@@ -33,20 +32,6 @@ func TestDiscardOnEnd(t *testing.T) {
 				t.Errorf("got %d open connections, want %d", open, test.wantOpen)
 			}
 		})
-	}
-}
-
-func TestDiscardIfEndFails(t *testing.T) {
-	t.Parallel()
-	for rollbackErr, wantOpen := range map[error]int{nil: 1, errors.New("deadlock"): 0} {
-		pool, tx := beginOn(t, conn{rollbackErr: rollbackErr})
-		sqltx.DiscardIfEndFails(tx)
-		if err := tx.Rollback(); !errors.Is(err, rollbackErr) {
-			t.Errorf("Rollback() = %v, want %v", err, rollbackErr)
-		}
-		if open := pool.Stats().OpenConnections; open != wantOpen {
-			t.Errorf("got %d open connections after the error %v, want %d", open, rollbackErr, wantOpen)
-		}
 	}
 }
 
@@ -82,12 +67,7 @@ func TestAfterEnd(t *testing.T) {
 
 func begin(t *testing.T) (*sql.DB, *sql.Tx) {
 	t.Helper()
-	return beginOn(t, conn{})
-}
-
-func beginOn(t *testing.T, c conn) (*sql.DB, *sql.Tx) {
-	t.Helper()
-	pool := sql.OpenDB(connector{conn: c})
+	pool := sql.OpenDB(connector{})
 	t.Cleanup(func() { _ = pool.Close() })
 	tx, err := pool.BeginTx(t.Context(), nil)
 	if err != nil {
@@ -98,21 +78,13 @@ func beginOn(t *testing.T, c conn) (*sql.DB, *sql.Tx) {
 
 // connector opens connections that can only begin and end transactions. The package depends on database/sql alone, and
 // go mod tidy in an application would download any driver that these tests import.
-type connector struct {
-	driver.Connector
+type connector struct{ driver.Connector }
 
-	conn conn
-}
+func (connector) Connect(context.Context) (driver.Conn, error) { return conn{}, nil }
 
-func (c connector) Connect(context.Context) (driver.Conn, error) { return c.conn, nil }
-
-type conn struct {
-	driver.Conn
-
-	rollbackErr error
-}
+type conn struct{ driver.Conn }
 
 func (c conn) Begin() (driver.Tx, error) { return c, nil }
 func (conn) Commit() error               { return nil }
-func (c conn) Rollback() error           { return c.rollbackErr }
+func (conn) Rollback() error             { return nil }
 func (conn) Close() error                { return nil }

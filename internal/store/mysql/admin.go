@@ -138,7 +138,7 @@ func (a admin) SourcesInFlight(ctx context.Context, eventID string, known []stri
 func (a admin) readUncommitted(ctx context.Context, query func(sqlbase.Reader) ([]string, error)) (sources []string, err error) {
 	ctx, cancel := sqlbase.WithBoundedTimeout(ctx)
 	defer cancel()
-	err = runAdminTx(ctx, a.DB, sql.LevelReadUncommitted, func(tx gorm.ConnPool) error {
+	err = store.RunAdminTx(ctx, a.DB, txOptions(sql.LevelReadUncommitted), func(tx gorm.ConnPool) error {
 		sources, err = query(a.ReaderOn(ctx, tx).Bounded())
 		return err
 	})
@@ -166,7 +166,7 @@ func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats
 // Storage implements store.Admin. InnoDB updates the sizes whenever a tenth of the rows has changed, and has no
 // per-table counters. The primary key is part of TableBytes, because it holds the rows.
 func (a admin) Storage(ctx context.Context) (size store.Storage, err error) {
-	err = runAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
+	err = store.RunAdminTx(ctx, a.DB, txOptions(sql.LevelReadCommitted), func(tx gorm.ConnPool) error {
 		size, err = a.readStorage(ctx, tx)
 		return err
 	})
@@ -191,7 +191,7 @@ func (a admin) readStorage(ctx context.Context, tx gorm.ConnPool) (store.Storage
 
 // Health implements store.Admin.
 func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (report *store.HealthReport, err error) {
-	err = runAdminTx(ctx, a.DB, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
+	err = store.RunAdminTx(ctx, a.DB, txOptions(sql.LevelReadCommitted), func(tx gorm.ConnPool) error {
 		checks := append(a.HealthChecks(tx, KeyIndexes(a.table), retention), clusterCheck(tx), membershipCheck(tx), a.serverCheck(tx), a.storageCheck(tx))
 		report, err = store.RunHealthChecks(ctx, checks...)
 		return err

@@ -35,7 +35,7 @@ const setLimits = `SELECT set_config('lock_timeout', '500ms', true), set_config(
 
 // bounded calls query in a read-only transaction with the limits of setLimits.
 func bounded[T any](ctx context.Context, db *gorm.DB, query func(store.Querier) (T, error)) (result T, err error) {
-	err = store.RunAdminTx(ctx, db, sql.LevelReadCommitted, func(tx gorm.ConnPool) error {
+	err = store.RunAdminTx(ctx, db, store.ReadOnly.TxOptions(), func(tx gorm.ConnPool) error {
 		if _, err := tx.ExecContext(ctx, setLimits); err != nil {
 			return fmt.Errorf("set the transaction's timeouts: %w", err)
 		}

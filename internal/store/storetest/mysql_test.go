@@ -22,7 +22,7 @@ func mysqlConfig() storetest.Config {
 		Capabilities: storetest.Capabilities{
 			PeekSeesHolderAt:         []sql.IsolationLevel{sql.LevelReadCommitted},
 			ChecksKeyWithoutResponse: true,
-			EnforcesReadOnly:         true,
+			RollsBackReads:           true,
 			ConcurrentSweeps:         true,
 		},
 	}

@@ -20,7 +20,7 @@ func postgresConfig() storetest.Config {
 		Capabilities: storetest.Capabilities{
 			PeekSeesHolderAt:       []sql.IsolationLevel{sql.LevelReadCommitted, sql.LevelDefault},
 			SweepCanInterruptClaim: true,
-			EnforcesReadOnly:       true,
+			RollsBackReads:         true,
 			ReportsTxIsolation:     true,
 		},
 	}

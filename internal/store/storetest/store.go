@@ -59,8 +59,7 @@ func testRunInTxReadOnly(f *fixture) {
 	err = f.store.RunInTx(f.ctx, f.pool, store.ReadOnly, func(tx gorm.ConnPool) error {
 		return f.tryExec(tx, insertEffect, "read-only")
 	})
-	if f.config.Capabilities.EnforcesReadOnly {
-		f.wantCertainFailure("write", err)
+	if f.config.Capabilities.RollsBackReads {
 		f.wantEffects("concurrent")
 	} else {
 		f.noError("write", err)

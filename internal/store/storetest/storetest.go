@@ -68,8 +68,8 @@ type Capabilities struct {
 	// ChecksKeyWithoutResponse means that Tx.Commit fails for a deleted key even if there is no response to store.
 	ChecksKeyWithoutResponse bool
 
-	// EnforcesReadOnly means that a write in a store.ReadOnly transaction fails. Otherwise it commits immediately.
-	EnforcesReadOnly bool
+	// RollsBackReads means that a write in a store.ReadOnly transaction has no effect. Otherwise it commits immediately.
+	RollsBackReads bool
 
 	// ReportsTxIsolation means that Dialect.IsolationQuery returns the level that a transaction was begun with.
 	// Otherwise it returns the level of the session.

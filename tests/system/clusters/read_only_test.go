@@ -16,8 +16,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// Another node aborts a read-only transaction after its query. Galera reports that to the next statement, and if that is
-// ROLLBACK, it leaves the session read-only.
+// Another node aborts a transaction after its query. Galera reports that to the next statement. If that is ROLLBACK, a
+// READ ONLY transaction would leave its session read-only.
 func testWritableAfterAbortedRead(t *testing.T, c cluster) {
 	keys := mysql.New(store.Table{Name: "idempotency_keys"})
 	const lockCounter = "SELECT total FROM counters LOCK IN SHARE MODE"
