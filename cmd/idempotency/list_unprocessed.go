@@ -257,6 +257,7 @@ func (l *listCommand) searchOrderingKey(ctx context.Context, filter store.Filter
 	}
 	limit := max(filter.Limit, triage.MaxScanned)
 	dead, err := l.searchFailed(ctx, l.selection(triage.DeadLetters, filter), limit)
+	triage.SortByPosition(dead.events)
 	page.Events = slices.Concat(dead.events, page.Events)
 	page.Partial = page.Partial || len(dead.events) == limit
 	return page, err

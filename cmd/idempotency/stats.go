@@ -133,6 +133,9 @@ func printBacklog(command *cobra.Command, backlog triage.Backlog) {
 		notes = append(notes, `A count with "+" is a lower bound, and so is the age of those pending messages. `+
 			`For the exact number of dead letters, run "idempotency retry --all --dry-run".`)
 	}
+	if backlog.RetryingProblem != nil {
+		notes = append(notes, unfinishedFailingNote)
+	}
 	if slices.ContainsFunc(backlog.Sources, isFailing) {
 		notes = append(notes, `To see the errors of the failing messages, run "idempotency list --pending".`)
 	}

@@ -23,7 +23,7 @@ type Inbox interface {
 }
 
 // InboxQueue is the part of an [Inbox] that producers and workers use.
-type InboxQueue interface {
+type InboxQueue interface { //nolint:interfacebloat // It lists every query that a database must implement.
 	// Add stores a message that is due immediately. If its row exists, Add leaves a pending message unchanged, and makes
 	// a dead letter due, with the new header and no record of its attempts.
 	// An error that wraps ErrMessageTooLarge means that nothing was sent.

@@ -77,6 +77,17 @@ func (o Order) HeldBackText() string {
 // WaitsForKey returns the key of the event in WaitsFor.
 func (e Event) WaitsForKey() store.Key { return store.Key{Source: e.Key.Source, EventID: e.WaitsFor} }
 
+// SortByPosition sorts the messages of an ordering key by source, and then in the order in which they would run.
+func SortByPosition(messages []Event) {
+	slices.SortStableFunc(messages, func(a, b Event) int {
+		return cmp.Or(
+			strings.Compare(a.Key.Source, b.Key.Source),
+			cmp.Compare(a.orderingPosition, b.orderingPosition),
+			strings.Compare(a.Key.EventID, b.Key.EventID),
+		)
+	})
+}
+
 // LacksOrderingKey reports that the message is a webhook whose ordering key could not be stored. A retry runs it without order.
 func (e Event) LacksOrderingKey() bool {
 	return e.OrderingKey == "" && strings.HasPrefix(strings.TrimPrefix(e.Error, store.CancelPrefix), store.NoOrderingKeyPrefix)
@@ -86,12 +97,15 @@ func (e Event) LacksOrderingKey() bool {
 var (
 	ErrRunning    = errors.New("a worker is running it: try again when its attempt has ended")
 	ErrNotOrdered = errors.New("it has no place among the messages of an ordering key")
-	ErrNotFailed  = errors.New("it has not failed, or is already waiting for an earlier message")
+	ErrNotFailed  = errors.New("it has not failed since it was added or retried")
 )
 
 // CheckRetryLast returns the reason why [Triage.RetryLast] would reject the event, or nil.
 func (r Record) CheckRetryLast() error {
-	hasFailed := func(message Event) bool { return message.orderingPosition != 0 && !message.FailedAt.IsZero() }
+	hasFailed := func(message Event) bool {
+		awaitsRetry := message.IsDue() && message.hasAllAttempts
+		return message.orderingPosition != 0 && !message.FailedAt.IsZero() && !awaitsRetry
+	}
 	switch {
 	case r.Has(Running):
 		return ErrRunning
@@ -105,7 +119,7 @@ func (r Record) CheckRetryLast() error {
 
 // RetryLast moves a failed event to the end of its sequence, and then calls [Triage.Retry]. The selection must have a Source
 // and an EventID. All payloads of the event move together, because they share a position. If one of them needs
-// options.Force and that is not set, nothing changes.
+// options.Force and that is not set, or has become a dead letter since the count, nothing changes.
 //
 // A message that is due only needs to be moved, and is counted as Due. After an interruption, RetryLast can be called again.
 func (t Triage) RetryLast(ctx context.Context, selection Selection, options RetryOptions) (Counts, error) {
@@ -115,6 +129,9 @@ func (t Triage) RetryLast(ctx context.Context, selection Selection, options Retr
 	}
 	if err := (Record{Messages: messages}).CheckRetryLast(); err != nil {
 		return Counts{}, err
+	}
+	if slices.ContainsFunc(messages, selection.diedAfterCount) { // Another operator may have cancelled it.
+		return Counts{}, nil
 	}
 	isSkipped := func(message Event) bool {
 		return message.Expired && (!options.Force || selection.expiredAfterCount(message))
@@ -132,7 +149,7 @@ func (t Triage) RetryLast(ctx context.Context, selection Selection, options Retr
 		return Counts{}, err
 	}
 
-	// The operator has confirmed the event, which may have failed again since then.
+	// A later failure does not exclude the event, because it keeps failing until it is moved.
 	done, err := t.Retry(ctx, Selection{Kinds: Retryable, Source: selection.Source, EventID: selection.EventID}, options)
 	if err == nil {
 		done.Due = max(found.Total()-done.Total()-done.Expired, 0)

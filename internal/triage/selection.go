@@ -87,6 +87,11 @@ func (s Selection) failedAfterCount(message Event) bool {
 	return s.wasCounted() && message.FailedAt.After(s.Counted.Waiting)
 }
 
+// diedAfterCount is expiredAfterCount for the time at which a message became a dead letter.
+func (s Selection) diedAfterCount(message Event) bool {
+	return s.wasCounted() && message.State == Dead && message.FailedAt.After(s.Counted.DeadLetter)
+}
+
 // receivedAfterCount is expiredAfterCount for the receipt of a pending message, or its return from the dead letters.
 func (s Selection) receivedAfterCount(message Event) bool {
 	isRevived := message.hasAllAttempts && !message.IsHeld() && message.NextAttempt.After(s.Counted.Queued)

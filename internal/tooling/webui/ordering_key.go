@@ -70,7 +70,7 @@ func (p *page) searchOrderingKey(ctx context.Context, text string) error {
 	return nil
 }
 
-// listKeyMessages lists the dead letters first, oldest first, because they hold back the pending messages.
+// listKeyMessages lists the dead letters first, because they hold back the pending messages.
 func (p *page) listKeyMessages(ctx context.Context, key string) (*keyMessages, error) {
 	deadFilter := keyFilter(deadView, p.Source, key)
 	dead, err := p.triage.List(ctx, deadFilter.Selection, triage.Cursor{}, queryLimit)
@@ -82,7 +82,7 @@ func (p *page) listKeyMessages(ctx context.Context, key string) (*keyMessages, e
 	if err != nil {
 		return nil, err
 	}
-	slices.SortStableFunc(dead.Events, func(a, b triage.Event) int { return a.FirstAt.Compare(b.FirstAt) })
+	triage.SortByPosition(dead.Events)
 
 	rows := p.eventRows(slices.Concat(dead.Events, pending.Events))
 	for i := range rows {

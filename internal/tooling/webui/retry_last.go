@@ -41,24 +41,11 @@ func (p *page) checkRetryLast(ctx context.Context) error {
 	return explainRetryLast(record.CheckRetryLast())
 }
 
-// retryLast changes nothing unless the event still has the confirmed failure. A repeated request would otherwise move it
-// behind the messages that have arrived since.
 func retryLast(ctx context.Context, t triage.Triage, confirmed triage.Selection, options triage.RetryOptions) (triage.Counts, error) {
-	record, err := t.Load(ctx, store.Key{Source: confirmed.Source, EventID: confirmed.EventID})
-	if err != nil {
-		return triage.Counts{}, err
-	}
-	if record.Has(triage.Running) {
-		return triage.Counts{}, explainRetryLast(triage.ErrRunning)
-	}
-	wasCounted := func(m triage.Event) bool {
-		failedAgain := m.FailedAt.After(confirmed.Counted.DeadLetter) && m.FailedAt.After(confirmed.Counted.Waiting)
-		return m.Kind&confirmed.Kinds != 0 && !failedAgain
-	}
-	if !slices.ContainsFunc(record.Messages, wasCounted) {
-		return triage.Counts{}, nil
-	}
 	done, err := t.RetryLast(ctx, confirmed, options)
+	if isRecovered := errors.Is(err, triage.ErrNotFailed) || errors.Is(err, triage.ErrNotOrdered); isRecovered {
+		return triage.Counts{}, nil // The form may have been sent twice.
+	}
 	return done, explainRetryLast(err)
 }
 
