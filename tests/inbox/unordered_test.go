@@ -122,3 +122,34 @@ func TestRetryNeedsForceIfTheEventMayHaveBeenProcessed(t *testing.T) {
 		requireEqual(t, "expired dead letters", a.count("idempotency_keys_inbox WHERE run_at IS NULL AND safe_until <= failed_at"), 1)
 	})
 }
+
+func TestRetryNeedsForceIfTheEarlierIDWasProcessed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		deliver(t, a.Webhook(webhook.Stripe(secret), storeEvent), stripeRequest(t, customerEvent))
+		a.runOnce()
+
+		sender := webhook.Stripe(secret)
+		sender.OrderingKey = failingKey
+		sender.EarlierID = sender.ID
+		sender.ID = func(_ http.Header, body []byte) (string, error) { return string(body), nil }
+		endpoint := a.another(setup{}).Webhook(sender, storeEvent)
+		for _, body := range []string{customerEvent, `{"id":"new"}`} {
+			requireStatus(t, serve(endpoint, stripeRequest(t, body)), http.StatusInternalServerError)
+			requireEqual(t, "expired dead letters", a.count("idempotency_keys_inbox WHERE safe_until <= failed_at"), 1)
+		}
+		a.requireCounts(0, 2)
+	})
+}
+
+func TestChangedRedeliveryKeepsTheOrderingKeyOfItsEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		deliver(t, a.Webhook(stripeByCustomer(), storeEvent), stripeRequest(t, customerEvent))
+		a.failDelivery(`{"id":"e","customer":"c","pending_webhooks":1}`, failingKey)
+		a.requireCounts(2, 0)
+		requireEqual(t, "messages with the key", a.count("idempotency_keys_inbox WHERE ordering_key = 'c'"), 2)
+	})
+}
