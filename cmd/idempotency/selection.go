@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -375,30 +374,12 @@ type errorCount struct {
 }
 
 func (s *selector) outcomeOf(ctx context.Context, summary triage.Summary, err error) outcome {
-	o := outcome{DryRun: s.dryRun, Interrupted: err != nil && ctx.Err() != nil, Errors: frequentErrors(summary)}
+	o := outcome{DryRun: s.dryRun, Interrupted: err != nil && ctx.Err() != nil, Errors: []errorCount{}}
 	o.Failed = err != nil && !o.Interrupted
+	for _, group := range summary.Errors[:min(len(summary.Errors), maxConfirmedGroups)] {
+		o.Errors = append(o.Errors, errorCount{Error: group.Reason, Count: group.Count, Sources: group.Sources})
+	}
 	return o
-}
-
-// frequentErrors has one element for each text. Held messages therefore share theirs with the others that have no error.
-func frequentErrors(summary triage.Summary) []errorCount {
-	counts := []errorCount{}
-	var withoutError errorCount
-	for _, group := range summary.Groups {
-		if group.Reason != "" {
-			counts = append(counts, errorCount{Error: group.Reason, Count: group.Count, Sources: group.Sources})
-			continue
-		}
-		withoutError.Count += group.Count
-		withoutError.Sources = append(withoutError.Sources, group.Sources...)
-	}
-	if withoutError.Count > 0 {
-		slices.Sort(withoutError.Sources)
-		withoutError.Sources = slices.Compact(withoutError.Sources)
-		counts = slices.Insert(counts, 0, withoutError)
-	}
-	slices.SortStableFunc(counts, func(a, b errorCount) int { return cmp.Compare(b.Count, a.Count) })
-	return counts[:min(len(counts), maxConfirmedGroups)]
 }
 
 // progressLine is one line that is rewritten while a command works. It prints nothing unless its output is a terminal.

@@ -67,8 +67,11 @@ type Summary struct {
 	// RunningKeys has the keys of up to maxRunningKeys running messages.
 	RunningKeys []store.Key
 
-	// Groups has up to MaxScanned reasons, the most frequent first.
+	// Groups has up to MaxScanned reasons, the most frequent first. Held messages form HeldGroup.
 	Groups []Group
+
+	// Errors is like Groups, but counts a held message under its last error. Do not select by its IDs.
+	Errors []Group
 
 	// Partial reports that only MaxScanned events were read.
 	Partial bool
@@ -185,8 +188,11 @@ func SummaryOf(listed []Event) Summary {
 type summarizer struct {
 	Summary
 
-	groups map[groupKey]*Group
+	groups groups
+	errors groups
 }
+
+type groups map[groupKey]*Group
 
 type groupKey struct {
 	maskedReason string
@@ -195,7 +201,7 @@ type groupKey struct {
 
 func newSummarizer(selection Selection) *summarizer {
 	selection.Kinds = 0
-	return &summarizer{Summary: Summary{Confirmed: selection}, groups: make(map[groupKey]*Group)}
+	return &summarizer{Summary: Summary{Confirmed: selection}, groups: groups{}, errors: groups{}}
 }
 
 func (s *summarizer) add(event Event) {
@@ -219,22 +225,29 @@ func (s *summarizer) add(event Event) {
 	if event.IsRunning() && len(s.RunningKeys) < maxRunningKeys {
 		s.RunningKeys = append(s.RunningKeys, event.Key)
 	}
-	s.addToGroup(event)
+	s.addToGroups(event)
 }
 
-func (s *summarizer) addToGroup(event Event) {
+func (s *summarizer) addToGroups(event Event) {
+	reason := event.pattern()
+	key := groupKey{maskedReason: reason.masked()}
+	s.errors.add(key, event, reason)
 	if event.isInHeldGroup() {
 		event.Error = ""
+		s.groups.add(groupKey{isHeld: true}, event, nil)
+		return
 	}
-	reason := event.pattern()
-	key := groupKey{maskedReason: reason.masked(), isHeld: event.isInHeldGroup()}
-	g := s.groups[key]
+	s.groups.add(key, event, reason)
+}
+
+func (all groups) add(key groupKey, event Event, reason pattern) {
+	g := all[key]
 	switch {
-	case g == nil && len(s.groups) == MaxScanned:
+	case g == nil && len(all) == MaxScanned:
 		return
 	case g == nil:
-		g = &Group{ID: event.Group(), Reason: strings.Clone(event.Reason()), pattern: reason}
-		s.groups[key] = g
+		g = &Group{ID: event.Group(), Reason: strings.Clone(event.Reason()), pattern: slices.Clone(reason)}
+		all[key] = g
 	case g.Reason != event.Reason():
 		g.pattern.generalize(reason)
 		g.Reason = g.pattern.String()
@@ -249,13 +262,20 @@ func (s *summarizer) addToGroup(event Event) {
 }
 
 func (s *summarizer) result() Summary {
-	for _, group := range s.groups {
-		s.Groups = append(s.Groups, *group)
+	s.Groups = s.groups.sorted()
+	s.Errors = s.errors.sorted()
+	return s.Summary
+}
+
+func (all groups) sorted() []Group {
+	var sorted []Group
+	for _, group := range all {
+		sorted = append(sorted, *group)
 	}
-	slices.SortFunc(s.Groups, func(a, b Group) int {
+	slices.SortFunc(sorted, func(a, b Group) int {
 		return cmp.Or(cmp.Compare(b.Count, a.Count), strings.Compare(a.Reason, b.Reason), strings.Compare(a.ID, b.ID))
 	})
-	return s.Summary
+	return sorted
 }
 
 // extendedTo returns a confirmed selection that includes an event.

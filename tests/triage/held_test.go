@@ -70,7 +70,10 @@ func TestErrorSelectsAMessageThatWasHeldAfterItsFailure(t *testing.T) {
 		a.seedHeld(3)
 		a.update("1000001", "last_error = 'refused'")
 		a.update("1000002", asFailing)
-		a.wantCancel(a.count(triage.Selection{Kinds: triage.Cancellable, ErrorContains: "refused"}).Confirmed, 2, triage.Counts{})
+		counted := a.count(triage.Selection{Kinds: triage.Cancellable, ErrorContains: "refused"})
+		wantEqual(a.t, "groups", len(counted.Groups), 2)
+		wantEqual(a.t, "messages with the most frequent error", counted.Errors[0].Count, 2)
+		a.wantCancel(counted.Confirmed, 2, triage.Counts{})
 	})
 }
 
