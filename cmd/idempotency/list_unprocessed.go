@@ -204,6 +204,9 @@ func (l *listCommand) recoveryNotes(events []triage.Event, summary triage.Summar
 		notes = append(notes, `To see a whole error and its payload, run "idempotency show ID --payload".`,
 			`After a fix, run "idempotency retry" with `+retryFlags+".")
 	}
+	if summary.Unordered > 0 {
+		notes = append(notes, "A retry would run "+quantity(summary.Unordered, "dead letter")+" without order. "+redeliveryAdvice)
+	}
 	if slices.ContainsFunc(events, hasOrderingKey) {
 		notes = append(notes, `A dead letter with an ordering key holds back the later messages of that key. "idempotency show ID" prints how many.`)
 	}
@@ -245,7 +248,8 @@ func (l *listCommand) listOrderingKey(command *cobra.Command, filter store.Filte
 	if err != nil {
 		return err
 	}
-	const emptyNote = "No unprocessed messages match. An ordering key must match exactly, and is not kept once its message is processed."
+	const emptyNote = "No unprocessed messages match. An ordering key must match exactly, and is not kept once its message is processed. " +
+		`A webhook that was stored without its key appears in "idempotency list --dead".`
 	return l.printMessages(command, filter, page, emptyNote)
 }
 

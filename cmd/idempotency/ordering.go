@@ -14,6 +14,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
+// redeliveryAdvice is for a webhook that was stored without its ordering key.
+const redeliveryAdvice = "To process such an event with its ordering key, fix the cause and have the provider redeliver it instead."
+
 // addOrderingKeyFlag adds --ordering-key, which takes one valid key and does not trim it.
 func addOrderingKeyFlag(command *cobra.Command, target *string, usage string) {
 	command.Flags().Func("ordering-key", usage, onlyOnce(command, func(key string) error {

@@ -269,9 +269,13 @@ func (r *retryCommand) orderNotes(plan retryPlan) []string {
 	case plan.messages.Ordered > 0 && r.rate > 0:
 		notes = append(notes, "--rate does not limit held messages. They follow a retried message as fast as the workers can process them.")
 	}
+	if plan.event != nil && !r.last {
+		if held, hasPredecessor := heldMessage(*plan.event); hasPredecessor {
+			notes = append(notes, "The event will still wait for "+describePredecessor(held)+", which has the same ordering key.")
+		}
+	}
 	if unordered := plan.messages.Unordered; unordered > 0 {
-		notes = append(notes, "This runs "+quantity(unordered, "message")+" without order, because no ordering key was stored. "+
-			"To process such an event with its key, fix the cause and have the provider redeliver it instead.")
+		notes = append(notes, "This runs "+quantity(unordered, "message")+" without order, because no ordering key was stored. "+redeliveryAdvice)
 	}
 	if r.force && plan.messages.Ordered > 0 {
 		notes = append(notes, "--force also covers the pending messages with the same ordering keys, if they have expired.")

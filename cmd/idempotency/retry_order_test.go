@@ -77,6 +77,22 @@ func TestRetryLastRecoversEventsThatArrivedInReverse(t *testing.T) {
 	})
 }
 
+func TestRetryLastArrangesCancelledEvents(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		r := newReversedInvoice(t)
+		runSteps(t, r.dsn, []step{
+			{"", "cancel --all --yes", 0, "Cancelled 3 messages"},
+			{"", "retry shop sent --dry-run", 0, `will still wait for the dead letter "paid"`},
+		})
+		for _, id := range []string{"created", "paid", "sent"} {
+			r.work(t, "")
+			runSteps(t, r.dsn, []step{{"", "retry --last --yes shop " + id, 0, "Retried 1 dead letter"}})
+		}
+		r.work(t, "created paid sent")
+	})
+}
+
 func TestRejectedRetryLastKeepsTheOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -107,6 +123,8 @@ func TestRetryReportsAMissingOrderingKey(t *testing.T) {
 		const rename = "UPDATE idempotency_keys_inbox SET event_id = 'evt_1' WHERE source = 'stripe'"
 		runSteps(t, r.dsn, []step{
 			{rename, "retry stripe evt_1 --last --yes", 1, "no place among the messages of an ordering key"},
+			{"", "list --dead", 0, "would run 1 dead letter without order"},
+			{"", "show stripe evt_1", 1, "have the event redelivered"},
 			{"", "retry --source stripe --yes", 0, "runs 1 message without order|Retried 1 dead letter"},
 		})
 	})

@@ -280,6 +280,8 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 	case len(retryable) == 0 || event.IsCommitted() || event.Holder != nil:
 	case slices.ContainsFunc(retryable, needsForce):
 		suggest("Check that the event was never processed, fix the cause, then retry it", "retry --force")
+	case slices.ContainsFunc(retryable, triage.Event.LacksOrderingKey):
+		suggest("Fix the cause and have the event redelivered, or run it without order", "retry")
 	default:
 		suggest("Fix the cause, then retry the event", "retry")
 		if event.CheckRetryLast() == nil && slices.ContainsFunc(retryable, blocksItsKey) {
