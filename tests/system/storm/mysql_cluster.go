@@ -89,5 +89,9 @@ func (s *storm) startGalera() ([]string, error) {
 	s.nemeses = []nemesis{
 		{faults: map[string]fault{"node killed and rejoined": killAndRejoin}, pause: 10 * time.Second, lock: s.failover.RLocker()},
 	}
-	return cluster.Create()
+	nodes, err := cluster.Create()
+	for i, node := range nodes { // With a prepared SELECT, the server can roll a transaction back without an error.
+		nodes[i] = withParameters(node, "interpolateParams=true")
+	}
+	return nodes, err
 }
