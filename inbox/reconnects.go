@@ -1,0 +1,54 @@
+package inbox
+
+import (
+	"database/sql"
+	"time"
+)
+
+// By default, database/sql keeps two idle connections. Workers return theirs between statements, so the pool keeps closing
+// and opening them, which can triple the database's load. The pool belongs to the application, so Run only warns of that.
+
+const (
+	// A pool keeps reconnecting if it closes connections on reconnectLimit occasions within reconnectPeriod. Counting
+	// occasions instead of connections ignores a large pool that shrinks once after a burst.
+	reconnectLimit  = 25
+	reconnectPeriod = time.Minute
+)
+
+// reconnectDetector recognizes a pool whose idle limit is too low for its load.
+type reconnectDetector struct {
+	// closed is MaxIdleClosed at the last observation.
+	closed int64
+
+	periodEnd time.Time
+	occasions int
+
+	reported bool
+}
+
+// observe takes the pool's statistics after an attempt. It returns true at most once.
+func (r *reconnectDetector) observe(stats sql.DBStats, now time.Time) bool {
+	if now.After(r.periodEnd) {
+		r.periodEnd = now.Add(reconnectPeriod)
+		r.occasions = 0
+	}
+	if stats.MaxIdleClosed > r.closed {
+		r.closed = stats.MaxIdleClosed
+		r.occasions++
+	}
+	// An idle limit of zero is deliberate: a pool over pgxpool has it, and returns its connections there.
+	keepsIdleConns := stats.Idle > 0
+	if r.reported || !keepsIdleConns || r.occasions < reconnectLimit {
+		return false
+	}
+	r.reported = true
+	return true
+}
+
+func (d *dispatcher) warnOfReconnects() {
+	pool, hasStats := d.in.executor().Pool.(interface{ Stats() sql.DBStats })
+	if hasStats && d.reconnects.observe(pool.Stats(), time.Now()) {
+		d.in.db.Logger.Warn(d.ctx, "inbox: the connection pool keeps closing and reopening connections, which slows the workers and the database; "+
+			"on the *sql.DB from gormDB.DB(), call SetMaxOpenConns and SetMaxIdleConns with the same number, above that of the workers")
+	}
+}
