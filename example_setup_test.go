@@ -1,15 +1,13 @@
 package idempotency_test
 
 import (
-	"fmt"
-	"testing"
-
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // Order is the model that the examples' handlers write.
@@ -23,7 +21,7 @@ type Order struct {
 func openDB() (gormDB *gorm.DB, done func()) { return openDBWith(idempotency.Config{}) }
 
 func openDBWith(config idempotency.Config) (gormDB *gorm.DB, done func()) {
-	tb := &exampleTB{}
+	tb := &testpg.ExampleTB{}
 	gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
 	if err != nil {
 		panic(err)
@@ -39,29 +37,5 @@ func openDBWith(config idempotency.Config) (gormDB *gorm.DB, done func()) {
 			_ = pool.Close()
 		}
 	})
-	return gormDB, tb.runCleanups
-}
-
-// exampleTB lets an example, which has no testing.TB, use package gormtest.
-type exampleTB struct {
-	testing.TB // It is nil, so only the methods below may be called.
-
-	cleanups []func()
-}
-
-func (tb *exampleTB) Helper()           {}
-func (tb *exampleTB) Cleanup(fn func()) { tb.cleanups = append(tb.cleanups, fn) }
-
-func (tb *exampleTB) Fatal(args ...any)                 { panic(fmt.Sprint(args...)) }
-func (tb *exampleTB) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
-func (tb *exampleTB) Errorf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
-
-// runCleanups runs the cleanup functions in reverse order, like package testing.
-func (tb *exampleTB) runCleanups() {
-	for len(tb.cleanups) > 0 {
-		last := len(tb.cleanups) - 1
-		cleanup := tb.cleanups[last]
-		tb.cleanups = tb.cleanups[:last]
-		cleanup()
-	}
+	return gormDB, tb.RunCleanups
 }

@@ -47,9 +47,13 @@ var (
 	errShutdown = fmt.Errorf("the inbox is shutting down: %w", context.Canceled)
 )
 
-// RetryAfter returns an error with which a handler sets the delay before its message's next attempt, in place of
-// Config.Backoff. Use it to pass on a service's Retry-After header. The attempt counts towards Config.MaxAttempts, and other
-// messages of the source are not delayed.
+// RetryAfter replaces Config.Backoff for one retry, but the attempt still counts, so a short delay uses up
+// Config.MaxAttempts quickly. With a delay of a second, the default 25 attempts can end in a dead letter after half a
+// minute, instead of two and a half days. When you pass on a service's Retry-After header, add a backoff that grows with
+// Message.Attempt, as in the example.
+//
+// Return the result from a handler. Other messages of the source are not delayed. If you know the service's rate limit,
+// also wait for a rate limiter in the call of [Inbox.HandleExternal], which avoids most rejections.
 //
 // The delay is capped at half of the source's retention. If it is less than a millisecond, as for a missing header,
 // Config.Backoff applies.
