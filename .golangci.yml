@@ -17,7 +17,7 @@ linters:
     - mnd               # A number that its context explains needs no name.
     - noinlineerr       # "if err := f(); err != nil" is idiomatic.
     - godot             # It demands a period after comments that end in code or a list.
-    - lll               # Comments and SQL wrap at 120 columns, but error messages stay on one line.
+    - lll               # Comments and SQL wrap at about 120 columns, but error messages stay on one line.
     - funcorder         # Files read top-down, from the public API to the protocol.
     - nonamedreturns    # Deferred functions set the returned error.
     - ireturn           # The protocol reaches transactions through an interface.

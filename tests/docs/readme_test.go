@@ -73,30 +73,40 @@ func TestGuideExtendsTheQuickStart(t *testing.T) {
 	q.runTests()
 }
 
-func TestInboxPageExtendsTheQuickStart(t *testing.T) {
+func TestReadmeInboxExtendsTheQuickStart(t *testing.T) {
 	t.Parallel()
-	const page = "docs/inbox.md"
 	q := newQuickStart(t)
 	gormtest.MigrateInbox(t, q.db)
-	q.program = withImports(t, q.program, "sync", "time", inboxPackage)
-	q.program = insertBefore(t, q.program, "\tmux := ", printed(t, page, "inbox.New"))
-	q.addToRun(page, "in.Webhook")
-	q.addToRun(page, "in.HandleExternal")
-	q.addToRun(page, "in.Run")
-	q.program = insertBefore(t, q.program, "eventID string", "in *inbox.Inbox, ")
-	q.program = insertBefore(t, q.program, "r.PathValue", "in, ")
-	q.program = insertBefore(t, q.program, "return idempotency.Respond", printed(t, page, "in.Add"))
-	q.tests = withImports(t, q.tests, inboxPackage)
-	q.tests = insertBefore(t, q.tests, "claim.Responds", printed(t, page, "claim.Add"))
-	q.tests = insertBefore(t, q.tests, `"evt_1", []byte`, "in, ")
+	q.program = withImports(t, q.program, "fmt", inboxPackage)
+	q.program = insertBefore(t, q.program, lastLineOfRun, `in, _ := inbox.New(gormDB, inbox.Config{})
+		go in.Run(ctx)
+		secret := os.Getenv("IDEMPOTENCY_SECRET")
+		notify := func(context.Context, string, []byte) error { return nil }
+	`)
+	q.addToRun("README.md", "in.Webhook")
 
 	q.start()
-	q.shell(printed(t, "README.md", "curl "))
-	q.waitForRows(1, "idempotency_keys WHERE source = 'receipt'")
-	q.shell("idempotency deliver http://" + documentedAddress + "/webhooks/github --sender github")
-	q.waitForRows(0, "idempotency_keys_inbox")
-	q.waitForRows(2, "orders")
-	q.runTests()
+	q.shell(`echo '{"repository": {"id": 7}}' | idempotency deliver http://` + documentedAddress + "/webhooks/github --sender github --body -")
+	q.waitForRows(1, "idempotency_keys WHERE source = 'notify' AND event_id LIKE 'repo-7/%'")
+}
+
+// The example's own tests run this code.
+func TestInboxPageQuotesTheExample(t *testing.T) {
+	t.Parallel()
+	files, err := filepath.Glob(filepath.Join(root, "examples/inbox/*.go"))
+	requireNoError(t, err)
+	var program strings.Builder
+	for _, file := range files {
+		source, err := os.ReadFile(file)
+		requireNoError(t, err)
+		program.Write(source)
+	}
+	normalize := func(code string) string { return strings.Join(strings.Fields(code), " ") }
+	for _, block := range codeBlocks(t, "go") {
+		if block.file == "docs/inbox.md" && !strings.Contains(normalize(program.String()), normalize(block.text)) {
+			t.Errorf("%s: examples/inbox does not contain this code:\n%s", block.position, block.text)
+		}
+	}
 }
 
 func TestQuickStartWithGeneratedValues(t *testing.T) {
@@ -111,25 +121,18 @@ func TestQuickStartWithGeneratedValues(t *testing.T) {
 	q.runTests()
 }
 
-func TestOrderingExtendsTheQuickStart(t *testing.T) {
+func TestRejectionAfterAWrite(t *testing.T) {
 	t.Parallel()
-	const page = "docs/inbox.md"
 	q := newQuickStart(t)
-	gormtest.MigrateInbox(t, q.db)
-	q.program = withImports(t, q.program, "fmt", "time", inboxPackage)
-	q.program = insertBefore(t, q.program, "\tmux := ", printed(t, page, "inbox.New"))
-	q.addToRun(page, "in.Webhook")
-	sender, setKey, _ := strings.Cut(printed(t, page, "github.OrderingKey"), "\n")
-	q.program = strings.Replace(q.program, sender, sender+"\n"+setKey, 1)
-	q.program = insertBefore(t, q.program, "eventID string", "in *inbox.Inbox, ")
-	q.program = insertBefore(t, q.program, "r.PathValue", "in, ")
-	q.program = insertBefore(t, q.program, "return idempotency.Respond", printed(t, page, `"placed", "paid"`))
+	q.program = withImports(t, q.program, "errors")
+	q.program = insertBefore(t, q.program, "Item string", "Total int\n")
+	recipe := printed(t, "docs/reference/transactions.md", "errTooLarge")
+	q.program = insertBefore(t, q.program, "if err := tx.Create", "var err error\norder.Total = 2000\n"+recipe)
 
 	q.start()
 	q.shell(printed(t, "README.md", "curl "))
-	q.shell(`echo '{"ref": "main"}' | idempotency deliver http://` + documentedAddress + "/webhooks/github --sender github --body -")
-	q.waitForRows(2, "idempotency_keys_inbox WHERE ordering_key = '1'")
-	q.waitForRows(1, "idempotency_keys_inbox WHERE ordering_key = 'main'")
+	q.waitForRows(1, "idempotency_keys WHERE response_status = 422")
+	q.waitForRows(0, "orders")
 }
 
 func TestPackageCommentsHaveTheManualsExamples(t *testing.T) {
@@ -225,7 +228,7 @@ func (q *quickStart) command(name string, args ...string) *exec.Cmd {
 	command := exec.CommandContext(q.t.Context(), name, args...)
 	command.Dir = root
 	command.Stderr = q.t.Output()
-	command.Env = append(os.Environ(), "DATABASE_URL="+q.dsn, "IDEMPOTENCY_SECRET=whsec_1", "GITHUB_SECRET=whsec_1")
+	command.Env = append(os.Environ(), "DATABASE_URL="+q.dsn, "IDEMPOTENCY_SECRET=whsec_1")
 	return command
 }
 
