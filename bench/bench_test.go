@@ -90,9 +90,9 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	want := map[string]int{
 		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "throughput": 9, "round-trips": 7, "duplicates": 8,
 		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
-		"inbox": 4, "inbox-cpu": 4, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-poll": 16, "inbox-memory": 3, "river-settings": 7,
+		"inbox": 4, "inbox-river": 6, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-poll": 16, "inbox-memory": 3,
 		"inbox-hanging": 4, "inbox-sources": 3, "inbox-snapshot": 2, "inbox-statistics": 3, "inbox-processes": 1, "inbox-drain-round-trips": 3,
-		"inbox-ordering": 4, "inbox-sequence": 4,
+		"inbox-ordering": 4, "inbox-sequence": 4, "earlier-id": 9,
 		"concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
 	}
 	if err != nil || !maps.Equal(rows, want) {
@@ -113,6 +113,11 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	for row, want := range map[string]float64{"PostgreSQL, bare": 3, "PostgreSQL, hand-written": 5, "MariaDB, bare": 4, "MariaDB, hand-written": 8} {
 		if got := trips[row]["with a response"]; got != want {
 			t.Errorf("%s: counted %v round trips, want %v", row, got, want)
+		}
+	}
+	for _, r := range tables["earlier-id"].Rows {
+		if r.Values[0].Median <= r.Values[1].Median {
+			t.Errorf("%s: the request does not cause a lookup of its earlier ID: %v", r.Name, r.Values)
 		}
 	}
 }
@@ -162,6 +167,21 @@ func TestLostOrReorderedMessageIsDetected(t *testing.T) {
 		wantErr := want != ""
 		if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got error %v, want one with %q", committed, err, want)
+		}
+	}
+}
+
+func TestLostOrRepeatedCallIsDetected(t *testing.T) {
+	t.Parallel()
+	for called, want := range map[string]string{"b a": "", "a a": "lost", "a b a": "3 calls"} {
+		var calls callLog
+		for event := range strings.FieldsSeq(called) {
+			calls.record(event)
+		}
+		err := calls.check([]string{"a", "b"})
+		wantErr := want != ""
+		if (err != nil) != wantErr || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%s: got error %v, want one with %q", called, err, want)
 		}
 	}
 }

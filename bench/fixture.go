@@ -9,7 +9,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/jackc/pgx/v5/pgxpool"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/migrations"
@@ -55,8 +54,6 @@ type fixture struct {
 	// proxy is nil if the condition has no delay.
 	proxy *proxy
 	pools []*sql.DB
-	// pgx is nil until River needs it.
-	pgx *pgxpool.Pool
 	orderCounter
 }
 
@@ -170,9 +167,6 @@ func (s *fixture) approaches() []approach {
 func (s *fixture) close() {
 	for _, pool := range s.pools {
 		_ = pool.Close()
-	}
-	if s.pgx != nil {
-		s.pgx.Close()
 	}
 	if s.proxy != nil {
 		s.proxy.close()

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
-	"runtime/pprof"
 	"sync/atomic"
 	"time"
 
@@ -25,7 +24,7 @@ const (
 	// inboxSenders is the number of requests that are in progress at any time.
 	inboxSenders = 16
 	// inboxConnections leaves a connection for each worker and each request, and some for polls and maintenance.
-	inboxConnections = inboxWorkers + inboxSenders + 4
+	inboxConnections = inboxWorkers + inboxSenders + spareConnections
 
 	signingSecret = "whsec_bench" //nolint:gosec // It signs only the benchmark's own requests.
 	// stallLimit is the time after which a benchmark stops waiting for a worker.
@@ -36,30 +35,6 @@ var (
 	inboxLocal   = condition{id: local.id, name: local.name, connections: inboxConnections}
 	inboxDurable = condition{id: localDurable.id, name: localDurable.name, commits: durable, connections: inboxConnections}
 )
-
-// eventHandler is the function that a worker runs for each webhook event.
-type eventHandler func(tx *gorm.DB, event webhook.Event) error
-
-// receiver is a webhook endpoint that stores events, together with the workers that process them.
-type receiver struct {
-	endpoint http.Handler
-	// stop waits for the running handlers.
-	stop func() error
-}
-
-// receiverFunc starts a receiver. Its workers have the profiler labels of ctx.
-type receiverFunc func(ctx context.Context, db *gorm.DB, handle eventHandler) (receiver, error)
-
-func inboxReceiver(workers int) receiverFunc {
-	return func(ctx context.Context, db *gorm.DB, handle eventHandler) (receiver, error) {
-		in, err := inbox.New(db, inbox.Config{Workers: workers})
-		if err != nil {
-			return receiver{}, err
-		}
-		endpoint := in.Webhook(webhook.Stripe(signingSecret), handle)
-		return receiver{endpoint: endpoint, stop: runInbox(ctx, in)}, nil
-	}
-}
 
 // runInbox runs the workers until stop is called.
 func runInbox(ctx context.Context, in *inbox.Inbox) (stop func() error) {
@@ -87,105 +62,79 @@ func (b *bench) forEachPostgres(conditions []condition, measure func(*fixture) e
 	return b.forEachFixture(conditions, measure)
 }
 
-// inboxThroughput compares the inbox with River, from the receipt of an event to the commit of its handler.
-func (b *bench) inboxThroughput() ([]*table, error) {
-	rates := &table{Title: fmt.Sprintf("Events per second from receipt to commit, with %d workers", inboxWorkers), Columns: []string{
-		"inbox, events/s", "inbox ÷ River", "inbox ÷ River without a key",
+// inboxThroughput measures the inbox from the receipt of an event to the commit of its handler.
+func (b *bench) inboxThroughput() (*table, error) {
+	t := &table{Title: fmt.Sprintf("From receipt to commit, with %d workers", inboxWorkers), Columns: []string{
+		"events/s", "CPU per event, ms",
 	}}
-	cpu := &table{Name: "inbox-cpu", Title: "CPU time per event, in the client and the server", Columns: []string{
-		"inbox, ms", "River, ms", "River without a key, ms",
-	}}
-	return []*table{rates, cpu}, b.forEachPostgres([]condition{inboxLocal, inboxDurable}, func(s *fixture) error {
-		if err := errors.Join(s.migrateInbox(), migrateRiver(s.pools[0])); err != nil {
+	return t, b.forEachPostgres([]condition{inboxLocal, inboxDurable}, func(s *fixture) error {
+		if err := s.migrateInbox(); err != nil {
 			return err
 		}
 		for _, l := range s.libraries {
-			contenders := []*contender{
-				{name: "inbox", start: inboxReceiver(inboxWorkers)},
-				{name: "River", start: tunedRiver.receiver(s, withKey, inboxWorkers)},
-				{name: "River without a key", start: tunedRiver.receiver(s, withoutKey, inboxWorkers)},
-			}
-			measured, err := b.compareReceivers(s, l.db, contenders)
+			r := &receiver{db: l.db}
+			rates, err := b.compare(func() (float64, error) { return r.receive(s.newEvents(5 * b.deliveries)) })
 			if err != nil {
 				return err
 			}
-			name := rowName(l.name, s.condition)
-			rates.add(name, spreadOf(measured[0]), ratio(measured[0], measured[1]), ratio(measured[0], measured[2]))
-			cpu.add(name, contenders[0].cpuPerEvent(), contenders[1].cpuPerEvent(), contenders[2].cpuPerEvent())
+			t.add(rowName(l.name, s.condition), spreadOf(rates[0]), spreadOf(r.cpu[1:]))
 		}
-		rates.groupRows()
-		cpu.groupRows()
+		t.groupRows()
 		return nil
 	})
 }
 
-// contender is one of the receivers being compared.
-type contender struct {
-	name  string
-	start receiverFunc
-	// cpu has the milliseconds of CPU time per event, for each round.
+// receiver measures an inbox that processes events while they arrive.
+type receiver struct {
+	db *gorm.DB
+	// cpu has the milliseconds of CPU time per event, for each round. The first is the warm-up.
 	cpu []float64
 }
 
-// cpuPerEvent excludes the warm-up round.
-func (c *contender) cpuPerEvent() spread { return spreadOf(c.cpu[1:]) }
-
-// compareReceivers returns the events per second of each contender. They use the same pool, and only one runs at a time.
-func (b *bench) compareReceivers(s *fixture, db *gorm.DB, contenders []*contender) ([][]float64, error) {
-	variants := make([]variant, len(contenders))
-	for i, c := range contenders {
-		variants[i] = func() (rate float64, err error) {
-			pprof.Do(context.Background(), pprof.Labels("approach", c.name), func(ctx context.Context) {
-				rate, err = c.receive(ctx, db, s.newEvents(5*b.deliveries))
-			})
-			return rate, err
-		}
-	}
-	return b.compare(variants...)
-}
-
-// receive sends the events to a new receiver, and returns the rate at which they were committed.
-func (c *contender) receive(ctx context.Context, db *gorm.DB, events []string) (rate float64, err error) {
-	// The rounds are too short for autovacuum, which would otherwise run during another contender's round.
-	if err := db.Exec("VACUUM ANALYZE").Error; err != nil {
+// receive sends the events to a new inbox, and returns the rate at which they were committed.
+func (r *receiver) receive(events []string) (rate float64, err error) {
+	// The rounds are too short for autovacuum, which would otherwise slow down only some of them.
+	if err := r.db.Exec("VACUUM ANALYZE").Error; err != nil {
 		return 0, err
 	}
-	orders, err := newOrderWatch(db, len(events))
+	orders, err := newOrderWatch(r.db, len(events))
 	if err != nil {
 		return 0, err
 	}
-	r, err := c.start(ctx, db, orders.place)
+	in, err := inbox.New(r.db, inbox.Config{Workers: inboxWorkers})
 	if err != nil {
 		return 0, err
 	}
-	defer func() { err = errors.Join(err, r.stop()) }()
+	endpoint := in.Webhook(webhook.Stripe(signingSecret), orders.place)
+	stop := runInbox(context.Background(), in)
+	defer func() { err = errors.Join(err, stop()) }()
 	requests := make(map[string]*http.Request, len(events))
 	for _, event := range events {
-		requests[event] = signedRequest(ctx, event)
+		requests[event] = signedRequest(event)
 	}
 
-	before, err := readCPUTimes(db)
+	before, err := readCPUTimes(r.db)
 	if err != nil {
 		return 0, err
 	}
 	began := time.Now()
-	if _, err := meanLatency(inboxSenders, events, func(event string) error { return serveOK(r.endpoint, requests[event]) }); err != nil {
+	if _, err := meanLatency(inboxSenders, events, func(event string) error { return serveOK(endpoint, requests[event]) }); err != nil {
 		return 0, err
 	}
 	if err := orders.waitForCommits(); err != nil {
 		return 0, err
 	}
 	rate = float64(len(events)) / time.Since(began).Seconds()
-	after, err := readCPUTimes(db)
-	c.cpu = append(c.cpu, after.millisecondsSince(before)/float64(len(events)))
+	after, err := readCPUTimes(r.db)
+	r.cpu = append(r.cpu, after.millisecondsSince(before)/float64(len(events)))
 	return rate, err
 }
 
-func signedRequest(ctx context.Context, event string) *http.Request {
+func signedRequest(event string) *http.Request {
 	sent := gormtest.Stripe(0, 1)
 	sent.Body = bytes.Replace(sent.Body, []byte(sent.EventID), []byte(event), 1)
 	sent.EventID = event
-	return sent.Request(signingSecret).WithContext(ctx)
+	return sent.Request(signingSecret)
 }
 
 func serveOK(endpoint http.Handler, request *http.Request) error {
@@ -197,7 +146,7 @@ func serveOK(endpoint http.Handler, request *http.Request) error {
 	return nil
 }
 
-// orderWatch detects the commit of a round's last order, in the same way for every receiver.
+// orderWatch detects the commit of a round's last order.
 type orderWatch struct {
 	db *gorm.DB
 	// lastID is the highest ID before the round.
@@ -247,7 +196,7 @@ func (b *bench) inboxRoundTrips() (*table, error) {
 		counter := &tripCounter{fixture: s}
 		trips := func(endpoint http.Handler) spread {
 			return counter.fewest(func() int64 {
-				return counter.count(func() error { return serveOK(endpoint, signedRequest(context.Background(), s.newEvents(1)[0])) })
+				return counter.count(func() error { return serveOK(endpoint, signedRequest(s.newEvents(1)[0])) })
 			})
 		}
 		sender := webhook.Stripe(signingSecret)

@@ -91,7 +91,7 @@ func (e *orderCounter) drain(db *gorm.DB, sources []string, messages int) error 
 	return err
 }
 
-// progress counts the orders that handlers have written.
+// progress counts the orders that handlers have written, or the calls in a callLog.
 type progress struct{ written atomic.Int64 }
 
 func (p *progress) count() int { return int(p.written.Load()) }

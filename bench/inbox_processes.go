@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"runtime"
 	"strings"
 	"sync"
@@ -28,10 +27,10 @@ const (
 	processConnections = processWorkers + 3
 )
 
-// inboxProcesses compares ten inboxes with ten River clients, on a network whose latency limits both.
+// inboxProcesses measures ten inboxes that share a backlog, on a network whose latency limits them.
 func (b *bench) inboxProcesses() (*table, error) {
 	t := &table{Title: fmt.Sprintf("A backlog shared by %d processes", processes), Columns: []string{
-		"reservations per message", "inbox, events/s", "inbox ÷ River", "inbox, CPU %", "River, CPU %",
+		"reservations per message", "events/s", "CPU %",
 	}}
 	distant := condition{id: network.id, name: fmt.Sprint(b.longDelay.Milliseconds(), " ms"), delay: b.longDelay, connections: processConnections}
 	return t, b.forEachPostgres([]condition{distant}, func(s *fixture) error {
@@ -39,28 +38,13 @@ func (b *bench) inboxProcesses() (*table, error) {
 		if err != nil {
 			return err
 		}
-		inboxes := &fleet{cluster: c, newEndpoint: inboxEndpoint, start: inboxReceiver(processWorkers)}
-		rivers := &fleet{cluster: c, newEndpoint: riverEndpoint, start: tunedRiver.receiver(s, withKey, processWorkers)}
-		rates, err := b.compare(
-			func() (float64, error) { return inboxes.drain(s.newEvents(10 * b.deliveries)) },
-			func() (float64, error) { return rivers.drain(s.newEvents(10 * b.deliveries)) },
-		)
+		rates, err := b.compare(func() (float64, error) { return c.drain(s.newEvents(10 * b.deliveries)) })
 		if err != nil {
 			return err
 		}
-		t.add(rowName(s.product.name, s.condition), spreadOf(inboxes.reservations[1:]), spreadOf(rates[0]), ratio(rates[0], rates[1]),
-			spreadOf(inboxes.cpuPercent[1:]), spreadOf(rivers.cpuPercent[1:]))
+		t.add(rowName(s.product.name, s.condition), spreadOf(c.reservations[1:]), spreadOf(rates[0]), spreadOf(c.cpuPercent[1:]))
 		return nil
 	})
-}
-
-// inboxEndpoint stores events without processing them.
-func inboxEndpoint(db *gorm.DB) (http.Handler, error) {
-	in, err := inbox.New(db, inbox.Config{})
-	if err != nil {
-		return nil, err
-	}
-	return in.Webhook(webhook.Stripe(signingSecret), func(*gorm.DB, webhook.Event) error { return nil }), nil
 }
 
 // cluster has a pool for each simulated process.
@@ -69,6 +53,8 @@ type cluster struct {
 	// direct runs the statements that are not measured.
 	direct *gorm.DB
 	tracer reservationTracer
+	// reservations, per message, and cpuPercent have an entry for each round. The first is the warm-up.
+	reservations, cpuPercent []float64
 }
 
 func newCluster(s *fixture) (*cluster, error) {
@@ -77,10 +63,7 @@ func newCluster(s *fixture) (*cluster, error) {
 		return nil, err
 	}
 	s.pools = append(s.pools, pool)
-	if err := errors.Join(usePlugin(direct), s.migrateInbox(), migrateRiver(pool)); err != nil {
-		return nil, err
-	}
-	if _, err := s.pgxPool(context.Background()); err != nil { // River's clients start concurrently, so it must exist first.
+	if err := errors.Join(usePlugin(direct), s.migrateInbox()); err != nil {
 		return nil, err
 	}
 	config, err := pgx.ParseConfig(s.dialector().(*postgres.Dialector).DSN)
@@ -116,54 +99,46 @@ func (r *reservationTracer) TraceQueryStart(ctx context.Context, _ *pgx.Conn, qu
 // TraceQueryEnd implements pgx.QueryTracer.
 func (*reservationTracer) TraceQueryEnd(context.Context, *pgx.Conn, pgx.TraceQueryEndData) {}
 
-// fleet runs the same receiver on each member of a cluster.
-type fleet struct {
-	*cluster
-	newEndpoint func(*gorm.DB) (http.Handler, error)
-	start       receiverFunc
-	// reservations, per message, and cpuPercent have an entry for each round. The first is the warm-up.
-	reservations, cpuPercent []float64
-}
-
-func (f *fleet) load(events []string) error {
-	endpoint, err := f.newEndpoint(f.direct)
+func (c *cluster) load(events []string) error {
+	in, err := inbox.New(c.direct, inbox.Config{})
 	if err != nil {
 		return err
 	}
+	endpoint := in.Webhook(webhook.Stripe(signingSecret), func(*gorm.DB, webhook.Event) error { return nil })
 	for _, event := range events {
-		if err := serveOK(endpoint, signedRequest(context.Background(), event)); err != nil {
+		if err := serveOK(endpoint, signedRequest(event)); err != nil {
 			return err
 		}
 	}
-	return f.direct.Exec("VACUUM ANALYZE").Error
+	return c.direct.Exec("VACUUM ANALYZE").Error
 }
 
 // drain processes a backlog, and returns the events per second. The rate excludes the first and the last tenth, in which
 // workers start and run out of work.
-func (f *fleet) drain(events []string) (float64, error) {
-	if err := f.load(events); err != nil {
+func (c *cluster) drain(events []string) (float64, error) {
+	if err := c.load(events); err != nil {
 		return 0, err
 	}
-	before, err := readCPUTimes(f.direct)
+	before, err := readCPUTimes(c.direct)
 	if err != nil {
 		return 0, err
 	}
 	began := time.Now()
-	starts, err := f.process(len(events))
+	starts, err := c.process(len(events))
 	if err != nil {
 		return 0, err
 	}
 	available := milliseconds(began) * float64(runtime.NumCPU())
-	after, err := readCPUTimes(f.direct)
-	f.cpuPercent = append(f.cpuPercent, 100*after.millisecondsSince(before)/available)
-	f.reservations = append(f.reservations, float64(f.tracer.sent.Swap(0))/float64(len(events)))
+	after, err := readCPUTimes(c.direct)
+	c.cpuPercent = append(c.cpuPercent, 100*after.millisecondsSince(before)/available)
+	c.reservations = append(c.reservations, float64(c.tracer.sent.Swap(0))/float64(len(events)))
 	first := len(starts) / 10
 	last := len(starts) - 1 - first
 	return float64(last-first) / starts[last].Sub(starts[first]).Seconds(), err
 }
 
-// process runs the receivers until they have processed the events. It returns the times at which handlers started, in order.
-func (f *fleet) process(events int) (starts []time.Time, err error) {
+// process runs the inboxes until they have processed the events. It returns the times at which handlers started, in order.
+func (c *cluster) process(events int) (starts []time.Time, err error) {
 	var p progress
 	var recording sync.Mutex
 	handle := func(tx *gorm.DB, event webhook.Event) error {
@@ -172,20 +147,20 @@ func (f *fleet) process(events int) (starts []time.Time, err error) {
 		recording.Unlock()
 		return p.place(tx, event.ID)
 	}
-	finished := make(chan struct{})
+	ctx, cancel := context.WithCancel(context.Background())
 	var running errgroup.Group
-	for _, db := range f.members {
+	for _, db := range c.members {
 		running.Go(func() error {
-			r, err := f.start(context.Background(), db, handle)
+			in, err := inbox.New(db, inbox.Config{Workers: processWorkers})
 			if err != nil {
 				return err
 			}
-			<-finished
-			return r.stop()
+			in.Webhook(webhook.Stripe(signingSecret), handle)
+			return in.Run(ctx)
 		})
 	}
 	err = p.require(events)
-	close(finished)
+	cancel()
 	err = errors.Join(err, running.Wait())
 	return starts, err
 }
