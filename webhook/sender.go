@@ -66,6 +66,10 @@ type Sender struct {
 	// Events with different payloads may share an earlier ID. EarlierID adds a lookup to each new event, so set it to
 	// nil once its keys have expired.
 	//
+	// [GitHub], [Shopify] and [Slack] set it, for the keys of version 0.2.0 and earlier. If you have none, set it to nil.
+	// Keep it if you have imported GitHub's or Slack's own IDs as keys. Also keep it if a proxy may have dropped the header
+	// X-GitHub-Hook-ID or X-Shopify-Webhook-Id, because such a delivery is stored under the earlier ID.
+	//
 	// The function of idempotency.WithBefore precedes that lookup, so it also runs for an event that has only its earlier key.
 	EarlierID func(header http.Header, body []byte) (string, error)
 
