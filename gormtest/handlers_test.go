@@ -18,6 +18,8 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
@@ -378,7 +380,9 @@ func TestCrashesAtCommit(t *testing.T) {
 	t.Parallel()
 	replayed := make(map[int][]bool) // It has Result.Replayed for each delivery after an unknown outcome.
 	CrashPoints(t, openShop(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		result, err := idempotency.Do(db, "shop", eventID(event), nil, pay(event))
+		// On a busy machine, a failure is recorded after its call has returned, and would shift the next crash.
+		ctx = failurelog.Omit(ctx, store.Key{Source: "shop", EventID: eventID(event)})
+		result, err := idempotency.Do(db.WithContext(ctx), "shop", eventID(event), nil, pay(event))
 		if errors.Is(err, idempotency.ErrOutcomeUnknown) {
 			replayed[event] = []bool{}
 		} else if _, unknown := replayed[event]; unknown && err == nil {
