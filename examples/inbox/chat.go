@@ -68,9 +68,7 @@ func (c *chatClient) post(ctx context.Context, key, text string, attempt int) (s
 	defer func() { _ = response.Body.Close() }()
 
 	if response.StatusCode >= http.StatusMultipleChoices {
-		// The header's delay replaces the backoff, so a short one alone would use up the attempts quickly.
-		delay := max(requestedDelay(response.Header), backoff(attempt))
-		return "", inbox.RetryAfter(fmt.Errorf("the chat service responded with %s", response.Status), delay)
+		return "", rejection(response, attempt)
 	}
 	var created struct {
 		ID string `json:"id"`
@@ -79,6 +77,17 @@ func (c *chatClient) post(ctx context.Context, key, text string, attempt int) (s
 		return "", fmt.Errorf("read the chat service's response: %w", err)
 	}
 	return created.ID, nil
+}
+
+// rejection returns the error that decides whether and when the inbox retries a post.
+func rejection(response *http.Response, attempt int) error {
+	err := fmt.Errorf("the chat service responded with %s", response.Status)
+	isInvalidPost := response.StatusCode == http.StatusBadRequest || response.StatusCode == http.StatusUnprocessableEntity
+	if isInvalidPost {
+		return idempotency.Permanent(err)
+	}
+	// The header's delay replaces the backoff, so a short one alone would use up the attempts quickly.
+	return inbox.RetryAfter(err, max(requestedDelay(response.Header), backoff(attempt)))
 }
 
 // requestedDelay reads Retry-After, which has a date or a number of seconds. It returns zero if the header is missing.

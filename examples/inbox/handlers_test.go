@@ -47,7 +47,7 @@ func TestOtherEventsAreIgnored(t *testing.T) {
 func TestRejectedPostHoldsBackOnlyItsIssue(t *testing.T) {
 	t.Parallel()
 	app := newTestApp(t)
-	app.chat.rejections = 1
+	app.chat.rejection = http.StatusTooManyRequests
 	app.deliver(change{event: 1, repository: 1, issue: 7, action: "opened"}.request())
 	app.deliver(change{event: 2, repository: 1, issue: 7, action: "closed"}.request())
 	app.deliver(change{event: 3, repository: 2, issue: 7, action: "opened"}.request())
@@ -59,6 +59,19 @@ func TestRejectedPostHoldsBackOnlyItsIssue(t *testing.T) {
 		WHERE attempts = 1 AND run_at > now() + interval '30 minutes'`).Error)
 	app.process()
 	app.requirePosts("#7 opened: in repository 2", "#7 opened: in repository 1", "#7 closed: in repository 1")
+}
+
+func TestInvalidPostIsADeadLetter(t *testing.T) {
+	t.Parallel()
+	app := newTestApp(t)
+	app.chat.rejection = http.StatusBadRequest
+	app.deliver(change{event: 1, repository: 1, issue: 7, action: "opened"}.request())
+	app.process()
+
+	stats, err := app.in.Stats(t.Context())
+	if err != nil || stats.Dead != 1 {
+		t.Fatalf("got %d dead letters and error %v, want 1", stats.Dead, err)
+	}
 }
 
 // CrashPoints needs the handler to run during the request, so this test passes it to webhook.Handler.
@@ -147,10 +160,10 @@ func (c change) request() *http.Request {
 
 // fakeChat stores one post for each idempotency key.
 type fakeChat struct {
-	mu         sync.Mutex
-	rejections int // the number of requests that it will reject
-	keys       []string
-	posts      []string
+	mu        sync.Mutex
+	rejection int // if set, the status of the next response
+	keys      []string
+	posts     []string
 }
 
 func (c *fakeChat) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -161,10 +174,10 @@ func (c *fakeChat) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.rejections > 0 {
-		c.rejections--
+	if c.rejection != 0 {
 		w.Header().Set("Retry-After", "3600")
-		w.WriteHeader(http.StatusTooManyRequests)
+		w.WriteHeader(c.rejection)
+		c.rejection = 0
 		return
 	}
 	key := r.Header.Get("Idempotency-Key")
