@@ -15,8 +15,8 @@ import (
 // is rejected.
 type Config struct {
 	// Workers is the number of messages that [Inbox.Run] processes concurrently, at most 10,000. Each can use a
-	// connection of the pool, so pass a higher number to both SetMaxOpenConns and SetMaxIdleConns. With the default of
-	// two idle connections, the workers keep reconnecting, and Run logs one warning.
+	// connection of the pool, so allow for them and for your other queries, in both SetMaxOpenConns and SetMaxIdleConns.
+	// With the default of two idle connections, the workers keep reconnecting, and Run logs one warning.
 	//
 	// By default, Handle and Webhook have 4 workers. HandleExternal, whose calls hold no connection, has 16 more, of
 	// which one source gets at most 4. On SQLite, Handle and Webhook have one worker, and an external source gets one.

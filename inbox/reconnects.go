@@ -49,6 +49,6 @@ func (d *dispatcher) warnOfReconnects() {
 	pool, hasStats := d.in.executor().Pool.(interface{ Stats() sql.DBStats })
 	if hasStats && d.reconnects.observe(pool.Stats(), time.Now()) {
 		d.in.db.Logger.Warn(d.ctx, "inbox: the connection pool keeps closing and reopening connections, which slows the workers and the database; "+
-			"on the *sql.DB from gormDB.DB(), call SetMaxOpenConns and SetMaxIdleConns with the same number, above that of the workers")
+			"on the *sql.DB from gormDB.DB(), raise SetMaxIdleConns to the number of connections that the workers and your other queries use together")
 	}
 }

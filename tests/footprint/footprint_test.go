@@ -35,7 +35,7 @@ var smallModules = []string{
 func TestTestsOfImportedPackagesNeedOnlySmallModules(t *testing.T) {
 	t.Parallel()
 	compiled := make(map[string]string)
-	for _, dir := range []string{".", "doctor", "migrations", "pipeline", "webhook"} {
+	for _, dir := range []string{".", "doctor", "inbox", "migrations", "pipeline", "webhook"} {
 		addWithImports(t, compiled, path.Join(module, dir), "the application")
 	}
 
