@@ -1,6 +1,7 @@
 package inbox_test
 
 import (
+	"context"
 	"fmt"
 	"regexp"
 	"testing"
@@ -122,5 +123,32 @@ func TestCutOverRetriesAnEventThatTheOldVersionGaveUp(t *testing.T) {
 		_, err = idempotency.Do(a.db, jobs, "e", nil, checkedOrder(recordEvent, "e"))
 		requireNoError(t, err)
 		a.requireOrders("e")
+	})
+}
+
+func TestCutOverChecksBeforeAnExternalCall(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, old := newCutOver(t)
+		requireNoError(t, recordEvent(old, "old"))
+		var charged list[string]
+		for _, id := range []string{"old", "new"} {
+			charge := idempotency.WithBefore(func(ctx context.Context, _ string) error {
+				var seen int64
+				if err := a.db.WithContext(ctx).Model(&processedEvent{}).Where("id = ?", id).Count(&seen).Error; err != nil {
+					return err
+				}
+				if seen > 0 {
+					return idempotency.ErrSkip
+				}
+				charged.add(id)
+				return nil
+			})
+			_, err := idempotency.Do(a.db, jobs, id, nil, checkedOrder(recordEvent, id), charge)
+			requireEqual(t, id, idempotency.Decide(err), idempotency.Ack)
+		}
+		requireList(t, "charges", &charged, "new")
+		a.requireOrders("new")
+		requireEqual(t, "failures", a.count("idempotency_keys_failures"), 0)
 	})
 }
