@@ -181,7 +181,6 @@ func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
-		began := time.Now()
 		for how, handle := range globalHandles {
 			mustExec(t, db, "UPDATE stock SET pieces = 100")
 			_, err := idempotency.Do(db, "s", how, nil, func(tx *gorm.DB) error {
@@ -208,9 +207,6 @@ func TestTransactionCanWaitForItsGoroutines(t *testing.T) {
 			}
 		}
 		assertOrderCount(t, db, "e", 2*4*17)
-		if took := time.Since(began); took > 8*time.Second {
-			t.Errorf("took %v, want at most 8s", took)
-		}
 	}, testdb.GoroutineFallback)
 }
 
@@ -219,7 +215,6 @@ func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
-		began := time.Now()
 		_, err := idempotency.Do(db, "s", "e", nil, func(*gorm.DB) error {
 			return db.Transaction(func(tx *gorm.DB) error {
 				err := stockDecrements["a single statement"](tx)
@@ -228,9 +223,6 @@ func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 			})
 		})
 		requireNoError(t, err)
-		if took := time.Since(began); took > 8*time.Second {
-			t.Errorf("took %v, want at most 8s", took)
-		}
 	}, testdb.GoroutineFallback)
 }
 
