@@ -18,8 +18,8 @@ import (
 	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	pgstore "github.com/gorm-idempotency/idempotency/internal/store/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
@@ -380,8 +380,6 @@ func TestCrashesAtCommit(t *testing.T) {
 	t.Parallel()
 	replayed := make(map[int][]bool) // It has Result.Replayed for each delivery after an unknown outcome.
 	CrashPoints(t, openShop(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		// On a busy machine, a failure is recorded after its call has returned, and would shift the next crash.
-		ctx = failurelog.Omit(ctx, store.Key{Source: "shop", EventID: eventID(event)})
 		result, err := idempotency.Do(db.WithContext(ctx), "shop", eventID(event), nil, pay(event))
 		if errors.Is(err, idempotency.ErrOutcomeUnknown) {
 			replayed[event] = []bool{}
@@ -395,6 +393,35 @@ func TestCrashesAtCommit(t *testing.T) {
 	if got != want && got != "[[true true] [false true]]" {
 		t.Errorf("got %s, want %s", got, want)
 	}
+}
+
+// On a busy machine, the failure of one delivery is recorded during the next, and pgx pings connections that were idle.
+// If either used up a planned crash, one of the delivery's own requests would go untested.
+func TestBackgroundRequestsDoNotCrash(t *testing.T) {
+	t.Parallel()
+	table, err := store.ParseTable("idempotency_keys")
+	if err != nil {
+		t.Fatal(err)
+	}
+	now := time.Now()
+	earlier := []store.Failure{{Key: store.Key{Source: "shop", EventID: "earlier"}, Times: 1, First: now, Last: now}}
+	CrashPoints(t, openShop(t), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		pool, err := db.DB()
+		if err != nil {
+			return nil, err
+		}
+		if err := pgstore.New(table).WriteFailures(ctx, pool, earlier); err != nil {
+			t.Errorf("event %d: record a failure: %v", event, err)
+		}
+		conn, err := pool.Conn(ctx) // The pool would retry a failed ping on another connection.
+		if err != nil {
+			return nil, err
+		}
+		if err := errors.Join(conn.PingContext(ctx), conn.Close()); err != nil {
+			t.Errorf("event %d: ping: %v", event, err)
+		}
+		return deliver(ctx, db, event)
+	})
 }
 
 // The tools cannot observe code that does not use the handle they provide, so they fail.

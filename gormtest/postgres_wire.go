@@ -29,7 +29,7 @@ type pgStream struct {
 
 // Write implements io.Writer.
 func (s *pgStream) Write(messages []byte) (int, error) {
-	if executesStatement(messages) {
+	if s.isDeliveryStep(messages) {
 		switch s.recorder.countRequest() {
 		case crashBefore:
 			return 0, errBroken
@@ -60,19 +60,28 @@ func (s *pgStream) Read(p []byte) (int, error) {
 	return 0, errBroken
 }
 
-// executesStatement reports whether messages include a Query or an Execute. Preparing a statement does not count as a
-// step of a delivery.
-func executesStatement(messages []byte) bool {
+// isDeliveryStep reports whether messages execute a statement of the delivery. Preparing a statement does not count.
+func (s *pgStream) isDeliveryStep(messages []byte) bool {
 	const headerLen = 5 // The header has the type in one byte, and the length of the rest in four.
 	for len(messages) > headerLen {
 		switch messages[0] {
 		case 0: // The first message of a connection has no type.
 			return false
-		case 'Q', 'E':
+		case 'E': // Execute
 			return true
+		case 'Q': // Query
+			return !s.isBackgroundQuery(messages[headerLen:])
 		}
 		messageLen := 1 + int(binary.BigEndian.Uint32(messages[1:]))
 		messages = messages[min(len(messages), messageLen):]
 	}
 	return false
+}
+
+// isBackgroundQuery reports whether a query is pgx's ping of an idle connection, or records an earlier failure. Both
+// depend on timing, so they must not use up a planned crash.
+func (s *pgStream) isBackgroundQuery(text []byte) bool {
+	isPing := string(text) == "-- ping\x00"
+	recordsFailure := bytes.Contains(text, []byte(s.recorder.failuresTable))
+	return isPing || recordsFailure
 }
