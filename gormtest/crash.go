@@ -20,7 +20,7 @@ const maxRequests = 200
 //
 // It breaks the connection twice for each database request of a delivery: before the server receives the request, and
 // after the server has executed it, so that the reply is lost. This includes a COMMIT with an unknown outcome. Each
-// crash uses a new event, which is then redelivered. The test passes if:
+// crash uses a new event, which is then redelivered. Pings are not interrupted. The test passes if:
 //
 //   - the interrupted delivery returned an error, or its key was committed;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
