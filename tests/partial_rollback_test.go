@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 
@@ -387,6 +388,34 @@ func TestPartialRollbackInsideHandler(t *testing.T) {
 				requireRolledBack(t, db, err)
 			})
 		}
+	})
+}
+
+// The manual recommends a second call for storing a rejection after a store has written through its own handle.
+func TestSecondCallStoresARejection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for id, handle := range globalHandles {
+			writeAndReject := func(tx *gorm.DB) error {
+				requireNoError(t, writeOrder(handle(db, tx)))
+				return errRollback
+			}
+			_, err := idempotency.Do(db, "s", id, nil, writeAndReject)
+			requireError(t, err, errRollback)
+			_, err = idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
+				return idempotency.Respond(tx, http.StatusUnprocessableEntity, "rejected")
+			})
+			requireNoError(t, err)
+
+			duplicate, err := idempotency.Do(db, "s", id, nil, writeAndReject)
+			requireNoError(t, err)
+			if duplicate.Status != http.StatusUnprocessableEntity {
+				t.Errorf("%s: got status %d for a duplicate, want 422", id, duplicate.Status)
+			}
+		}
+		assertOrderCount(t, db, "e", 0)
+		assertListedFailures(t, db)
 	})
 }
 
