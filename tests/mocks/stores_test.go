@@ -241,3 +241,20 @@ func TestOverlappingTransactionsOnOneConnection(t *testing.T) {
 		m.requireNoError(errors.Join(inner.Commit(), outer.Commit(), conn.Close()))
 	})
 }
+
+// A test that expects a store's savepoint need not expect the rollback to it, if the delivery rolls back too.
+func TestFailingStoreWithAnExpectedSavepoint(t *testing.T) {
+	t.Parallel()
+	for name, store := range map[string]func(*gorm.DB) error{
+		"write":       write,
+		"transaction": func(db *gorm.DB) error { return db.Transaction(write) },
+	} {
+		passes(t, name, func(m *mockTest) {
+			won := m.claim().Won()
+			m.mock.ExpectExec("SAVEPOINT idempotency_1").WillReturnResult(sqlmock.NewResult(0, 0))
+			m.expectWrite().WillReturnError(errMocked)
+			won.RollsBack()
+			m.requireError(m.deliver(func(*gorm.DB) error { return store(m.db) }), errMocked)
+		})
+	}
+}
