@@ -19,7 +19,7 @@ type Fixture struct {
 	// EventID is the provider's ID of the event, which is also in the body or in a header.
 	EventID string
 
-	// Header and Body are the contents of the request, without a signature.
+	// Header and Body are the contents of the request, without a signature. Header may be nil.
 	Header http.Header
 	Body   []byte
 }
@@ -28,7 +28,9 @@ type Fixture struct {
 // path is "/": to test a router, change the path to your route.
 func (f Fixture) Request(secret string) *http.Request {
 	r := httptest.NewRequest(http.MethodPost, "/", bytes.NewReader(f.Body))
-	r.Header = f.Header.Clone()
+	if f.Header != nil {
+		r.Header = f.Header.Clone()
+	}
 	_ = signing.Sign(r, f.Source, secret, f.Body, time.Now()) // A custom source stays unsigned.
 	return r
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // openShopWith is openShop with a custom configuration.
@@ -235,6 +236,15 @@ func TestFixturesAreEvents(t *testing.T) {
 				}
 			}
 		}
+	}
+}
+
+func TestFixtureWithoutHeaderIsSigned(t *testing.T) {
+	t.Parallel()
+	body := []byte(`{"id":"evt_1"}`)
+	request := Fixture{Source: "stripe", Body: body}.Request("whsec_test")
+	if err := webhook.Stripe("whsec_test").Verify(request.Header, body); err != nil {
+		t.Error(err)
 	}
 }
 
