@@ -41,6 +41,9 @@ func (s Sender) hasOwnDigest(config idempotency.Config) bool {
 	return ok && source.Digest.Name != config.Digest.Name
 }
 
+// hasInvalidIgnore reports whether an element of Ignore is not a valid JSON Pointer.
+func (s Sender) hasInvalidIgnore() bool { return idempotency.JSONDigest(s.Ignore...).Sum == nil }
+
 // isInQuery reports whether the URL's query is the event's payload.
 func (s Sender) isInQuery(event Event) bool { return s.RequestID != nil && len(event.Body) == 0 }
 

@@ -48,6 +48,10 @@ func newWebhookEndpoint(db *gorm.DB, sender Sender) endpoint {
 	if warning != "" {
 		db.Logger.Warn(context.Background(), "%s", warning)
 	}
+	if sender.hasInvalidIgnore() && !sender.hasOwnDigest(config) { // A bare name works for a query or a form.
+		db.Logger.Warn(context.Background(), "webhook: Sender.Ignore of source %q has an invalid JSON Pointer, so JSON events fail: "+
+			"got %q, want paths such as \"/data/attempt\"", sender.Source, sender.Ignore)
+	}
 	if sender.OrderingKey != nil {
 		db.Logger.Warn(context.Background(), "webhook: this endpoint of source %q ignores Sender.OrderingKey, so its events have no order; "+
 			"use Inbox.Webhook in package inbox", sender.Source)

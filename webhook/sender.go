@@ -35,7 +35,7 @@ type Sender struct {
 
 	// Ignore lists the JSON Pointers of fields that the provider changes between deliveries of an event, such as a
 	// counter. They also apply to the fields of a URL-encoded form, as in "/timestamp". A digest in the endpoint's
-	// options or in Config.Sources replaces Ignore.
+	// options or in Config.Sources replaces Ignore. An endpoint logs a warning at startup if a pointer is invalid.
 	Ignore []string
 
 	// RetryHorizon is how long the provider retries automatically. The retention of keys must be longer. Zero means

@@ -313,3 +313,19 @@ func TestAttemptsAreObservedAndTraced(t *testing.T) {
 		)
 	})
 }
+
+func TestEveryEndpointWarnsOfAnInvalidIgnore(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for pointer, want := range map[string]int{"/api_version": 0, "api_version": 4} {
+			a := newApp(t, setup{})
+			sender := webhook.Stripe("whsec_test")
+			sender.Ignore = append(sender.Ignore, pointer)
+			a.Webhook(sender, storeEvent)
+			webhook.Handler(a.db, sender, storeEvent)
+			webhook.EventID(a.db, sender)
+			webhook.Accept(a.db, sender, func(context.Context, webhook.Event) error { return nil })
+			a.requireLogged("Sender.Ignore", want)
+		}
+	})
+}
