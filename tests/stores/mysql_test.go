@@ -73,6 +73,7 @@ func TestStatementsThatCommitAreRejected(t *testing.T) {
 			`DO 'it\'s'; DROP TABLE orders`, "/* /* */ COMMIT", "DO 1--1; COMMIT", "CALL commits()", "SET @@session.autocommit = 0",
 			"SET autocommit = 0", "CHECK TABLE orders", "SET `autocommit`=0", "SET @a = 1, @@SESSION.`AutoCommit` := 0",
 			"SET /*!autocommit*/ = 0", "SET STATEMENT max_statement_time = 9 FOR TRUNCATE orders", "CREATE OR REPLACE TABLE more (id int)",
+			"CREATE TEMPORARY SEQUENCE numbers", "create or replace temporary /*M! sequence*/ numbers",
 		} {
 			assertError(t, do(db, "e", func(tx *gorm.DB) error {
 				createOrder("e")(tx)

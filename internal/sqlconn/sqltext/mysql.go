@@ -53,7 +53,7 @@ func (l *lexer) keepsTransaction(first token) bool {
 	case first.is("CREATE"):
 		l.accept("OR")
 		l.accept("REPLACE")
-		return l.accept("TEMPORARY")
+		return l.accept("TEMPORARY") && !l.accept("SEQUENCE") // MariaDB commits when it creates a sequence.
 	case first.is("DROP"):
 		return l.accept("TEMPORARY")
 	case first.is("LOAD"):
