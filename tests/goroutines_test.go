@@ -4,7 +4,9 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"runtime/pprof"
+	"strings"
 	"testing"
 	"time"
 
@@ -250,4 +252,21 @@ func TestTimedOutHandlerWithoutLabelsCannotWrite(t *testing.T) {
 		requireNoError(t, writeOrder(db))
 		assertOrderCount(t, db, "e", 1)
 	}, testdb.GoroutineFallback)
+}
+
+// A testify mock formats each of its arguments, on any goroutine. That must not read the handler's state.
+func TestHandlerContextCanBeFormatted(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		requireNoError(t, enter(openDB(t, dbOptions{}), "e", func(tx *gorm.DB) error {
+			ctx := tx.Statement.Context
+			formatted := make(chan string)
+			go func() { formatted <- fmt.Sprintf("%v %v", ctx, idempotency.WithoutScope(ctx)) }()
+			err := writeOrder(tx)
+			if text := <-formatted; strings.Contains(text, "&{") || strings.Contains(text, "PANIC") {
+				t.Errorf("got %s, want the names of the contexts", text)
+			}
+			return err
+		}))
+	})
 }

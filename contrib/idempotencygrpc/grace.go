@@ -173,6 +173,9 @@ func (w *workContext) Err() error {
 	return err
 }
 
+// String keeps package fmt from reading fields that other goroutines change.
+func (*workContext) String() string { return "idempotencygrpc delivery context" }
+
 // AfterFunc saves package context a goroutine for each derived context.
 func (w *workContext) AfterFunc(fn func()) (stop func() bool) { return context.AfterFunc(w.signal, fn) }
 

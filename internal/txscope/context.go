@@ -14,6 +14,9 @@ func (s *Scope) Value(key any) any {
 	return s.Context.Value(key)
 }
 
+// String keeps package fmt from reading fields that other goroutines change. s is nil in a context from Detach.
+func (*Scope) String() string { return "idempotency handler context" }
+
 // Detach returns a copy of ctx that is marked as belonging to no handler.
 func Detach(ctx context.Context) context.Context {
 	return context.WithValue(ctx, scopeKey{}, (*Scope)(nil))
