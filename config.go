@@ -81,9 +81,16 @@ type Config struct {
 	// and does not affect the result.
 	Trace func(ctx context.Context, call Call) (_ context.Context, end func(err error))
 
-	// Isolation is the isolation level of the transactions that deliveries begin. The default is READ COMMITTED, which
-	// on MySQL takes no gap locks. [ConnectionIsolation] keeps the level that the application's other transactions have.
-	// If the default lowers that level and a handler makes a locking read, one warning is logged. SQLite ignores it.
+	// Isolation is the isolation level of the transactions that deliveries begin. SQLite ignores it.
+	//
+	// The default is READ COMMITTED, whatever the connection's own level. It takes no gap locks on MySQL, and allows lost
+	// updates: a handler that reads a row without a lock, and writes it back, can overwrite a concurrent change.
+	// db.Transaction prevents that on MariaDB 11.6.2 and later, and on PostgreSQL with a stricter
+	// default_transaction_isolation. [ConnectionIsolation] keeps the connection's level, and with it that protection. The
+	// delivery that loses such a conflict fails with a [Transient] error.
+	//
+	// If the default lowers the level, one warning is logged when a handler makes a locking read. On MySQL and MariaDB, the
+	// first handler logs it if the connection's level prevents lost updates. Set any level to silence the warning.
 	Isolation sql.IsolationLevel
 
 	// HandlerTimeout limits each run of a handler, including those of the inbox. There is no limit by default, and the

@@ -81,7 +81,7 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 	standalone := subtx == nil && !gormconn.InTransaction(gormconn.ConnOf(db))
 	switch {
 	case standalone && handler != nil:
-		return rejectForeignCall(handler)
+		return rejectForeignCall(handler, db)
 	case subtx != nil && txscope.Holds(subtx, p.scopeKey(key)):
 		return reentrantError(key)
 	}
@@ -148,7 +148,7 @@ func txRunner(db *gorm.DB, keys store.Store) store.TxRunner {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		scope := txscope.FromContext(ctx)
-		if scope != nil && scope.Database() == gormconn.PoolOf(db) {
+		if scope != nil && scope.Admits(ctx, db) {
 			return inSubtransaction(ctx, scope.Subtx.DB(), access, run)
 		}
 		if err := txscope.ReserveConn(conn); err != nil {

@@ -66,6 +66,7 @@ func (r *Recorder) open(db *gorm.DB) error {
 
 	r.db = db.Session(&gorm.Session{NewDB: true, Context: r.t.Context()})
 	r.db.ConnPool = r.pool
+	r.db.Statement.ConnPool = r.pool
 	txscope.WrapPool(r.db) // As in the plugin, this lets Begin join the transaction of the handler that calls it.
 	return nil
 }

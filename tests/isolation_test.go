@@ -1,6 +1,7 @@
 package tests
 
 import (
+	"crypto/rand"
 	"database/sql"
 	"fmt"
 	"strings"
@@ -8,6 +9,7 @@ import (
 	"testing"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
@@ -77,7 +79,7 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 				config: idempotency.Config{Isolation: level},
 			})
 			requireNoError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }))
-			if warnings := logs.linesAt("warn"); len(warnings) > 0 {
+			if warnings := logs.linesAt("warn"); len(warnings) > 0 && !hasSnapshotIsolation(t, db) {
 				t.Errorf("without a locking read: got warnings %q, want none", warnings)
 			}
 			requireNoError(t, viaDo(db, "first", lockingRead))
@@ -101,4 +103,99 @@ func TestConnectionIsolationProtectsInnerTransactions(t *testing.T) {
 		}))
 		assertBalance(t, db, 2, 20)
 	}, testdb.RowLocks, testdb.GoroutineFallback)
+}
+
+// hasSnapshotIsolation reports whether db is on MariaDB with innodb_snapshot_isolation, as it is by default from 11.6.2.
+func hasSnapshotIsolation(t *testing.T, db *gorm.DB) bool {
+	t.Helper()
+	return testdb.Of(t).Has(testdb.MySQL) && queryValue[bool](t, db, "SELECT 0 /*M! + @@innodb_snapshot_isolation*/")
+}
+
+// withStrictIsolation returns a DSN whose connections prevent lost updates.
+func withStrictIsolation(t *testing.T, dsn string) string {
+	t.Helper()
+	if testdb.Of(t).Has(testdb.PostgreSQL) {
+		return withParameter(dsn, "default_transaction_isolation", "serializable")
+	}
+	if strings.Contains(queryValue[string](t, openDB(t, dbOptions{dsn: dsn}), "SELECT VERSION()"), "MariaDB") {
+		return withParameter(dsn, "innodb_snapshot_isolation", "ON")
+	}
+	return withParameter(dsn, "transaction_isolation", "'SERIALIZABLE'")
+}
+
+// creditConcurrently runs two handlers that both read a balance before either writes it, and retries a conflict. It
+// returns how many of the two increments remain.
+func creditConcurrently(t *testing.T, db *gorm.DB, enter entryPoint) int {
+	t.Helper()
+	mustExec(t, db, "UPDATE wallets SET balance = 0")
+	var bothRead sync.WaitGroup
+	bothRead.Add(2)
+	var errs [2]error
+	_ = runConcurrently(2, func(i int) error {
+		errs[i] = enter(db, rand.Text(), func(tx *gorm.DB) error {
+			var w wallet
+			assertNoError(t, tx.Take(&w, 1).Error)
+			bothRead.Done()
+			bothRead.Wait()
+			return tx.Model(&w).Update("balance", w.Balance+1).Error
+		})
+		return nil
+	})
+	for _, err := range errs {
+		if idempotency.Transient(err) {
+			err = enter(db, rand.Text(), func(tx *gorm.DB) error { return creditWallet(tx, 1) })
+		}
+		requireNoError(t, err)
+	}
+	return queryValue[int](t, db, "SELECT balance FROM wallets WHERE id = 1")
+}
+
+// With ConnectionIsolation, two concurrent handlers keep the updates that db.Transaction keeps. On MySQL and MariaDB, the
+// default level warns if and only if it keeps fewer. On PostgreSQL only doctor does.
+func TestConcurrentHandlersBehaveAsInTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		defaultDSN := testdb.Of(t).DSN(t)
+		strictDSN := withStrictIsolation(t, defaultDSN)
+		openWallets(t, dbOptions{dsn: defaultDSN})
+		for _, dsn := range []string{defaultDSN, strictDSN} {
+			inGORM := creditConcurrently(t, openWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard}), viaPlainTransaction)
+			if dsn == strictDSN && inGORM != 2 {
+				t.Fatalf("db.Transaction kept %d updates at the strict level, want 2", inGORM)
+			}
+			for level, want := range map[sql.IsolationLevel]int{sql.LevelDefault: 1, sql.LevelReadCommitted: 1, idempotency.ConnectionIsolation: inGORM} {
+				logs := &logRecorder{}
+				db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}, config: idempotency.Config{Isolation: level}})
+				if got := creditConcurrently(t, db, viaDo); got != want {
+					t.Errorf("%v on %s: kept %d updates, want %d", level, dsn, got, want)
+				}
+				wantWarnings := 0
+				if level == sql.LevelDefault && want < inGORM && testdb.Of(t).Has(testdb.MySQL) {
+					wantWarnings = 1
+				}
+				assertIsolationWarnings(t, logs, wantWarnings)
+			}
+		}
+	}, testdb.RowLocks)
+}
+
+func TestEveryStandaloneEntryPointWarnsOfLostUpdates(t *testing.T) {
+	t.Parallel()
+	eachOf(t, []string{"Do", "nested", "DoBatch", "Handler", "EventID", "IdempotencyKey"}, func(t *testing.T, enter entryPoint) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{dsn: withStrictIsolation(t, testdb.Of(t).DSN(t)), gorm: gorm.Config{Logger: logs}})
+		requireNoError(t, entryPoints["joined"](db, "joined", writeOrder))
+		assertIsolationWarnings(t, logs, 0)
+		requireNoError(t, enter(db, "first", writeOrder))
+		assertIsolationWarnings(t, logs, 1)
+		requireNoError(t, enter(db, "second", func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&order{}).Error }))
+		assertIsolationWarnings(t, logs, 1)
+	}, testdb.MySQL)
+}
+
+func assertIsolationWarnings(t *testing.T, logs *logRecorder, want int) {
+	t.Helper()
+	if warnings := logs.linesAt("warn"); strings.Count(fmt.Sprint(warnings), "idempotency.ConnectionIsolation") != want {
+		t.Errorf("got the warnings %q, want %d about the isolation level", warnings, want)
+	}
 }

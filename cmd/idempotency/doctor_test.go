@@ -30,6 +30,25 @@ func TestDoctor(t *testing.T) {
 	})
 }
 
+func TestDoctorNotesAStricterIsolationLevel(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, durableCommits(t))
+		setting := perDatabase(t, "&default_transaction_isolation=", "&transaction_isolation=", "")
+		if testdb.Of(t).Has(testdb.MySQL) && testsql.Open(t, dsn).Exec("DO @@transaction_isolation").Error != nil {
+			setting = "&tx_isolation=" // This is its name in MariaDB 10.
+		}
+		for level, want := range map[string]bool{"serializable": true, perDatabase(t, "read%20committed", "'READ-COMMITTED'", ""): false} {
+			var out bytes.Buffer
+			status := run(t.Context(), []string{"doctor", "--dsn", dsn + setting + level}, &out, &out)
+			if status != 0 || strings.Contains(out.String(), "idempotency.ConnectionIsolation") != want {
+				t.Errorf("%s: got status %d, want 0 and a note: %t\n%s", level, status, want, &out)
+			}
+		}
+	}, testdb.IsolationLevels)
+}
+
 // If the role cannot see how long a key has been held, doctor reports the check as skipped.
 func TestDoctorWithoutStatsPrivilege(t *testing.T) {
 	t.Parallel()

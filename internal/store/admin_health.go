@@ -53,6 +53,9 @@ type HealthReport struct {
 
 	Cluster Cluster
 
+	// PreventsLostUpdates reports that the connection's own isolation level does so, unlike the default of deliveries.
+	PreventsLostUpdates bool
+
 	// Sessions is ordered by transaction age, oldest first.
 	Sessions []Session
 }

@@ -60,6 +60,7 @@ type placement struct {
 // call reserves its connection if that is a *sql.Conn. The caller must call Leave, unless Enter returns an error.
 func (s *Scope) Enter(db *gorm.DB) error {
 	s.Conn = gormconn.ConnOf(db)
+	s.Pool = PoolOf(db)
 	if _, isPool := s.Conn.(*sql.DB); isPool && Idle() {
 		return nil // The call is standalone, and has nothing to acquire.
 	}
@@ -122,6 +123,9 @@ func placeCall(db *gorm.DB) placement {
 // join makes the call a part of subtx, and locks its key in that transaction.
 func (s *Scope) join(db *gorm.DB, subtx *sharedtx.Subtx) error {
 	s.Parent = subtx
+	if enclosing := OwnerOf(subtx); enclosing != nil {
+		s.Pool = enclosing.Pool
+	}
 	s.viaOtherHandle = !gormconn.InTransaction(s.Conn)
 	if !s.viaOtherHandle {
 		s.Parent = innermost(db.Statement.Context, subtx)

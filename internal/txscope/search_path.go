@@ -67,7 +67,7 @@ func (s *Scope) recordMovedKeyTable() error {
 
 // CheckKeyTable returns an error if a joined call on db would use a table that an earlier handler has switched to.
 func (s *Scope) CheckKeyTable(db *gorm.DB) error {
-	if !s.mayFollowMove(gormconn.PoolOf(db)) {
+	if !s.mayFollowMove(s.Pool) {
 		return nil
 	}
 	tx, err := s.Parent.Tx() // Unlike db, this handle is safe while other calls are using the transaction.

@@ -77,3 +77,40 @@ func TestResolverRoutesToTheSource(t *testing.T) {
 		}
 	}
 }
+
+// A call on one of dbresolver's sources belongs to that database, and not to the one that the handle was opened with.
+func TestHandlerOnAResolverSourceKeepsItsDatabase(t *testing.T) {
+	t.Parallel()
+	archiveDSN := gormtest.DSN(t)
+	inArchive := openWithOrders(t, archiveDSN, gorm.Config{})
+	db := openWithOrders(t, gormtest.DSN(t), gorm.Config{})
+	requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Sources: []gorm.Dialector{postgres.Open(archiveDSN)}}, "archive")))
+	archive := db.Clauses(dbresolver.Use("archive"), dbresolver.Write).Session(&gorm.Session{})
+
+	_, err := idempotency.Do(archive, "s", "evt", nil, func(*gorm.DB) error { return db.Create(&order{Event: "main"}).Error })
+	if !errors.Is(err, idempotency.ErrRefused) {
+		t.Errorf("a write to the main database: got %v, want ErrRefused", err)
+	}
+	_, err = idempotency.Do(archive, "s", "evt", nil, func(*gorm.DB) error { return archive.Create(&order{Event: "archive"}).Error })
+	requireNoError(t, err)
+	var events []string
+	requireNoError(t, inArchive.Model(&order{}).Pluck("event", &events).Error)
+	if fmt.Sprint(events) != "[archive]" {
+		t.Errorf("got the rows %q in the archive, want only its own", events)
+	}
+}
+
+// dbresolver leaves a table without a resolver on its handle's pool, which need not be the one in the Config.
+func TestResolverDoesNotMoveAnotherPoolsWrite(t *testing.T) {
+	t.Parallel()
+	dsn := gormtest.DSN(t)
+	db := openWithOrders(t, dsn, gorm.Config{})
+	requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Replicas: []gorm.Dialector{postgres.Open(dsn)}}, "reports")))
+	other := db.WithContext(t.Context())
+	other.Statement.ConnPool = connect(t, gormtest.DSN(t))
+
+	_, err := idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error { return other.Create(&order{Event: "other"}).Error })
+	if !errors.Is(err, idempotency.ErrRefused) {
+		t.Errorf("got %v, want ErrRefused", err)
+	}
+}

@@ -46,7 +46,6 @@ func TestConformance(t *testing.T) {
 	})
 }
 
-// This module has the newest version of GORM.
 func TestHandlerBehavesAsInTransaction(t *testing.T) {
 	forEachBackend(t, allDatabases, func(t *testing.T, b backend) {
 		db, dsn := b.open(t)

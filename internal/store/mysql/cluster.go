@@ -45,9 +45,8 @@ func (b *beginner) cluster() store.Cluster {
 
 // inspectServer is the check that precedes the first claim on a pool.
 func (t *tx) inspectServer() (sqlbase.Server, error) {
-	cluster, err := t.store.inspect(t.ctx, t.executor())
-	server := sqlbase.Server{Cluster: cluster}
-	if cluster == store.SinglePrimaryGroup {
+	server, err := t.store.inspect(t.ctx, t.executor())
+	if server.Cluster == store.SinglePrimaryGroup {
 		server.Expires = time.Now().Add(groupModeLifetime)
 	}
 	return server, err

@@ -41,32 +41,45 @@ func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
 	return err
 }
 
-// inspect is CheckSchema, and also returns the kind of cluster that the server belongs to.
-func (s *Store) inspect(ctx context.Context, e store.Executor) (store.Cluster, error) {
+// inspect is CheckSchema, and also describes the server.
+func (s *Store) inspect(ctx context.Context, e store.Executor) (sqlbase.Server, error) {
 	database := sql.NullString{String: s.table.Schema, Valid: s.table.Schema != ""}
 	args := slices.Repeat([]any{database, s.table.Name}, 3)
 	rows, err := s.keys.FindProblems(ctx, e, ProblemsQuery(), args...)
 	if err != nil {
-		return store.NoCluster, err
+		return sqlbase.Server{}, err
 	}
-	cluster := store.NoCluster
+	var server sqlbase.Server
 	var problems []string
 	for _, row := range rows {
-		if name, isCluster := strings.CutPrefix(row, clusterRowPrefix); isCluster {
-			cluster = store.Cluster(name)
-		} else {
+		cluster, isCluster := strings.CutPrefix(row, clusterRowPrefix)
+		switch {
+		case isCluster:
+			server.Cluster = store.Cluster(cluster)
+		case row == isolationRow:
+			server.PreventsLostUpdates = true
+		default:
 			problems = append(problems, row)
 		}
 	}
-	return cluster, sqlbase.ProblemsError(s.table, problems)
+	return server, sqlbase.ProblemsError(s.table, problems)
 }
 
-// clusterRowPrefix begins the row of ProblemsQuery that is not a problem.
-const clusterRowPrefix = "cluster: "
+// These rows of ProblemsQuery are not problems.
+const (
+	clusterRowPrefix = "cluster: "
+	isolationRow     = "isolation: strict"
+)
 
-// ProblemsQuery returns the query that yields one message for each reason that a table cannot be used. On a cluster,
-// one more row names its kind, which saves a round trip. The arguments are the table's database, or NULL for the
-// current one, and its name, repeated three times.
+// preventsLostUpdates is the condition that the session's isolation level does so. It reads MariaDB's variable from a
+// table, because versions before 10.6.18 do not have it.
+const preventsLostUpdates = sessionIsolation + ` = 'SERIALIZABLE'
+  /*M! OR @@tx_isolation = 'REPEATABLE-READ' AND EXISTS (SELECT 1 FROM information_schema.SESSION_VARIABLES
+    WHERE VARIABLE_NAME = 'INNODB_SNAPSHOT_ISOLATION' AND VARIABLE_VALUE = 'ON')*/`
+
+// ProblemsQuery returns the query that yields one message for each reason that a table cannot be used. Up to two more
+// rows describe the server, which saves a round trip. The arguments are the table's database, or NULL for the current
+// one, and its name, repeated three times.
 func ProblemsQuery() string {
 	const whereTable = " WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?"
 	wantedType := "CASE COLUMN_NAME"
@@ -85,6 +98,7 @@ UNION ALL SELECT CAST(CONCAT('its engine is ', COALESCE(ENGINE, 'none'), ': want
 UNION ALL SELECT CONCAT('its column ', CAST(COLUMN_NAME AS BINARY), ' is ', COLUMN_TYPE, ': want ', ` + wantedType + `)
   FROM information_schema.COLUMNS` + whereTable + ` AND CAST(COLUMN_TYPE AS BINARY) <> ` + wantedType + `
 UNION ALL SELECT CAST(CONCAT('` + clusterRowPrefix + `', kind) AS BINARY) FROM (` + clusterQuery + `) AS cluster WHERE kind <> ''
+UNION ALL SELECT '` + isolationRow + `' FROM DUAL WHERE ` + preventsLostUpdates + `
 UNION ALL SELECT 'it must have the primary key (source, event_id) and no other unique index'
   FROM information_schema.STATISTICS` + whereTable + ` AND NON_UNIQUE = 0
   HAVING COUNT(*) <> 2 OR SUM(INDEX_NAME = 'PRIMARY' AND COLUMN_NAME IN ('source', 'event_id') AND SUB_PART IS NULL) <> 2`

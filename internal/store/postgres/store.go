@@ -149,6 +149,9 @@ func (s *Store) IsMissingObject(err error) bool {
 // HasRowLocks implements store.Store.
 func (*Store) HasRowLocks() bool { return true }
 
+// PreventsLostUpdates implements store.Store. A claim would need another statement to find out, so only Health does.
+func (*Store) PreventsLostUpdates(gorm.ConnPool) bool { return false }
+
 // Dialect implements store.Dialect for PostgreSQL.
 type Dialect struct{}
 
@@ -174,6 +177,11 @@ func (Dialect) TxControl(query string) (keyword string, found bool) {
 
 // SessionIsolationQuery implements store.Dialect.
 func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }
+
+// DatabaseIDQuery implements store.Dialect. The start time, in microseconds, also tells a primary from its standby.
+func (Dialect) DatabaseIDQuery() string {
+	return "SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(), current_schemas(false))"
+}
 
 // CurrentRead implements store.Dialect. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.
 func (Dialect) CurrentRead(query string) string { return query }

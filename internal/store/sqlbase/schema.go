@@ -43,6 +43,9 @@ func (c *CheckedPools) Ensure(pool gorm.ConnPool, check func() error) error {
 type Server struct {
 	Cluster store.Cluster
 
+	// PreventsLostUpdates describes the connection's own isolation level. See store.Store.
+	PreventsLostUpdates bool
+
 	// Expires is when the check must be repeated. The zero time means never.
 	Expires time.Time
 }

@@ -32,6 +32,20 @@ func (s *Subtx) Release() {
 	s.acquired--
 }
 
+// DatabaseID runs the dialect's DatabaseIDQuery in the transaction. That counts as no subtransaction's work.
+func (s *Subtx) DatabaseID(ctx context.Context) (id string, err error) {
+	if s.Acquire() == nil {
+		return "", errEnded
+	}
+	defer s.Release()
+	if err := s.t.lock(ctx); err != nil {
+		return "", err
+	}
+	defer s.t.unlock()
+	err = s.t.Conn.QueryRowContext(ctx, s.t.Dialect.DatabaseIDQuery()).Scan(&id)
+	return id, err
+}
+
 // drainIf makes Acquire fail if condition is true, and returns its result. condition runs with Transaction.mu held.
 func (s *Subtx) drainIf(condition func() bool) bool {
 	s.t.mu.Lock()
