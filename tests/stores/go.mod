@@ -1,4 +1,5 @@
 // What only the tests on MySQL, MariaDB and SQLite need. It is not published.
+// Keep GORM, its drivers and go-sqlmock at their newest versions: ".ci/run newest_gorm" tests the root module with them.
 module github.com/gorm-idempotency/idempotency/tests/stores
 
 go 1.26.0
@@ -6,14 +7,14 @@ go 1.26.0
 replace github.com/gorm-idempotency/idempotency => ../..
 
 require (
-	github.com/DATA-DOG/go-sqlmock v1.5.0
+	github.com/DATA-DOG/go-sqlmock v1.5.2
 	github.com/go-sql-driver/mysql v1.11.0
 	github.com/gorm-idempotency/idempotency v0.0.0-00010101000000-000000000000
 	github.com/jackc/pgx/v5 v5.13.0
 	github.com/libtnb/sqlite v1.3.0
 	github.com/pressly/goose/v3 v3.26.0
 	gorm.io/driver/mysql v1.6.0
-	gorm.io/driver/postgres v1.5.11
+	gorm.io/driver/postgres v1.6.3
 	gorm.io/driver/sqlite v1.6.0
 	gorm.io/gorm v1.31.2
 )
