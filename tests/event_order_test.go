@@ -66,9 +66,14 @@ func TestStoreNewestSeesAVersionThatIsNewerThanItsSnapshot(t *testing.T) {
 			return func(tx *gorm.DB) error { return storeNewest(tx, Subscription{ID: "s", Version: version}) }
 		}
 		requireNoError(t, db.Transaction(storeVersion(1)))
-		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+		err := db.Transaction(func(tx *gorm.DB) error {
 			return errors.Join(tx.Find(&[]Subscription{}).Error, db.Transaction(storeVersion(3)), storeVersion(2)(tx))
-		}))
+		})
+		if hasSnapshotIsolation(t, db) {
+			requireDriverErrorCode(t, err, "1020")
+			err = db.Transaction(storeVersion(2))
+		}
+		requireNoError(t, err)
 		assertSubscription(t, db, "s", Subscription{Version: 3})
 	}, testdb.RowLocks)
 }

@@ -79,12 +79,12 @@ func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
 				config: idempotency.Config{Isolation: level},
 			})
 			requireNoError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }))
-			if warnings := logs.linesAt("warn"); len(warnings) > 0 && !hasSnapshotIsolation(t, db) {
+			if warnings := logs.linesAt("warn"); len(warnings) > 0 {
 				t.Errorf("without a locking read: got warnings %q, want none", warnings)
 			}
 			requireNoError(t, viaDo(db, "first", lockingRead))
 			requireNoError(t, viaDo(db, "second", lockingRead))
-			if warnings := logs.linesAt("warn"); strings.Count(fmt.Sprint(warnings), "Config.Isolation") != want {
+			if warnings := logs.linesAt("warn", "isolation"); strings.Count(fmt.Sprint(warnings), "Config.Isolation") != want {
 				t.Errorf("%v: got %q, want %d warnings", level, warnings, want)
 			}
 		}
@@ -195,7 +195,7 @@ func TestEveryStandaloneEntryPointWarnsOfLostUpdates(t *testing.T) {
 
 func assertIsolationWarnings(t *testing.T, logs *logRecorder, want int) {
 	t.Helper()
-	if warnings := logs.linesAt("warn"); strings.Count(fmt.Sprint(warnings), "idempotency.ConnectionIsolation") != want {
+	if warnings := logs.linesAt("warn", "isolation"); strings.Count(fmt.Sprint(warnings), "idempotency.ConnectionIsolation") != want {
 		t.Errorf("got the warnings %q, want %d about the isolation level", warnings, want)
 	}
 }

@@ -24,7 +24,17 @@ type logRecorder struct {
 func (r *logRecorder) LogMode(logger.LogLevel) logger.Interface { return r }
 
 func (r *logRecorder) Info(_ context.Context, text string, args ...any) { r.record("info", text, args) }
-func (r *logRecorder) Warn(_ context.Context, text string, args ...any) { r.record("warn", text, args) }
+
+// Warn gives the warning about lost updates the level "isolation", because it depends on the server's defaults.
+// TestConcurrentHandlersBehaveAsInTransaction checks that it appears on the right servers.
+func (r *logRecorder) Warn(_ context.Context, text string, args ...any) {
+	level := "warn"
+	if strings.Contains(text, "which allows lost updates") {
+		level = "isolation"
+	}
+	r.record(level, text, args)
+}
+
 func (r *logRecorder) Error(_ context.Context, text string, args ...any) {
 	r.record("error", text, args)
 }

@@ -24,11 +24,11 @@ func TestForgetKeepsALaterClaim(t *testing.T) {
 func TestForgetFindsAKeyNewerThanItsSnapshot(t *testing.T) {
 	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
 		db, _ := b.open(t)
-		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
-			assertCounts(t, tx, 0, 0)
+		retryAfterSnapshotConflict(t, db, func(tx *gorm.DB) error {
+			requireNoError(t, tx.Table("idempotency_keys").Count(new(int64)).Error) // This takes the snapshot.
 			requireNoError(t, do(db, "e", createOrder("e")))
 			return idempotency.Forget(t.Context(), tx, "shop", "e")
-		}))
+		})
 		assertCounts(t, db, 0, 1)
 	})
 }

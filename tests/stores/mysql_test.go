@@ -107,22 +107,38 @@ func TestJoinedCallKeepsItsSessionAndBlocksNoOtherKey(t *testing.T) {
 	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
 		db, dsn := b.open(t)
 		other := b.connect(t, dsn+"&innodb_lock_wait_timeout=1", idempotency.Config{Wait: -1})
-		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+		retryAfterSnapshotConflict(t, db, func(tx *gorm.DB) error {
 			const session = "SELECT CONCAT_WS(' ', LAST_INSERT_ID(), @@innodb_lock_wait_timeout) FROM orders"
 			var before, after string
 			requireNoError(t, errors.Join(createOrder("own")(tx), tx.Exec("SET innodb_lock_wait_timeout = 7").Error, tx.Raw(session).Scan(&before).Error))
 			requireNoError(t, do(tx, "2", func(*gorm.DB) error { return nil }))
 			requireNoError(t, errors.Join(do(other, "1", createOrder("1")), callModes["joined"](other, "3", createOrder("3"))))
-			requireNoError(t, do(tx, "1", createOrder("1")))
+			if err := do(tx, "1", createOrder("1")); err != nil {
+				return err
+			}
 			requireNoError(t, tx.Raw(session).Scan(&after).Error)
 			if before != after {
 				t.Errorf("got session state %s, want %s", after, before)
 			}
 			_, err := idempotency.DoBatch(tx, "shop", newEvents(5), createOrders)
 			return err
-		}))
+		})
 		assertCounts(t, db, 5, 5)
 	})
+}
+
+// retryAfterSnapshotConflict commits a transaction that locks a row that is newer than its snapshot. With MariaDB's
+// innodb_snapshot_isolation, the first attempt must fail transiently. Without it, there is only one.
+func retryAfterSnapshotConflict(t *testing.T, db *gorm.DB, transaction func(tx *gorm.DB) error) {
+	t.Helper()
+	var conflicts bool
+	requireNoError(t, db.Raw("SELECT 0 /*M! + @@innodb_snapshot_isolation*/").Scan(&conflicts).Error)
+	if conflicts {
+		if err := db.Transaction(transaction); !idempotency.Transient(err) {
+			t.Fatalf("got %v, want a transient error", err)
+		}
+	}
+	requireNoError(t, db.Transaction(transaction))
 }
 
 func TestJoinedBatchAndReplayLockNoGaps(t *testing.T) {

@@ -199,8 +199,21 @@ func testCurrentRead(f *fixture) {
 	f.exec(f.pool, insertEffect, "after the snapshot")
 
 	query := f.store.CurrentRead(countEffects)
+	if f.rejectsNewerRows() {
+		err := tx.QueryRowContext(f.ctx, query).Scan(new(int))
+		wantEqual(f, query+" fails transiently", f.store.IsTransient(err), true)
+		return
+	}
 	seesCommit := queryValue[int](f, tx, query) == 1
 	wantEqual(f, query+" sees a later commit", seesCommit, query != countEffects)
+}
+
+// rejectsNewerRows reports whether the server's default level fails a lock on a row that is newer than the snapshot.
+func (f *fixture) rejectsNewerRows() bool {
+	f.Helper()
+	report, err := f.store.Admin(f.db).Health(f.ctx, store.RetentionPolicy{})
+	f.noError("Health", err)
+	return report.PreventsLostUpdates
 }
 
 // testSyntax uses a text that is one SELECT if a backslash escapes a quote, and also has a DELETE otherwise.

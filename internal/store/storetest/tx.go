@@ -239,6 +239,10 @@ func testClaimAfterParentRead(f *fixture) {
 		f.wantLockTimeout("Claim", err)
 		return
 	}
+	if f.mode.isolation == sql.LevelDefault && f.rejectsNewerRows() {
+		wantEqual(f, "Claim fails transiently", f.store.IsTransient(err), true)
+		return
+	}
 	f.noError("Claim", err)
 	f.wantStored("Claim", state, want)
 }
