@@ -305,8 +305,8 @@ func joined(s *fixture) {
 		if err != nil || !result.Provisional {
 			s.Errorf("got %+v, %v; want a provisional result", result, err)
 		}
-		_, err = s.doOn(tx, "broken", nil, func(tx *gorm.DB) error { return errors.Join(s.write(tx, "broken"), tx.Exec("SELECT absent()").Error) })
-		if !s.matchesError(err, "42883", "absent") {
+		_, err = s.doOn(tx, "broken", nil, func(tx *gorm.DB) error { return errors.Join(s.write(tx, "broken"), tx.Exec("SELECT nowhere()").Error) })
+		if !s.matchesError(err, "42883", "nowhere") {
 			s.Errorf("got %v, want an undefined function error", err)
 		}
 		result, err = s.doOn(tx, "e", nil, s.mustNotRun)
