@@ -57,8 +57,8 @@ func (c *call) mayLowerIsolation() bool {
 }
 
 // isolationAdvice ends the two warnings below. A pool gets at most one of them.
-const isolationAdvice = "set Config.Isolation to idempotency.ConnectionIsolation to keep the connection's level, " +
-	"or to sql.LevelReadCommitted to silence this warning"
+const isolationAdvice = "set Config.Isolation to idempotency.ConnectionIsolation to keep the connection's level, and retry its conflicts, " +
+	"or to sql.LevelReadCommitted to silence this warning if your handlers are safe"
 
 // warnOfLostUpdates logs that a handler ran without the protection of the connection's own level. It is called after the
 // transaction has ended, because a logger may use the database.
@@ -72,7 +72,7 @@ func (c *call) warnOfLostUpdates() {
 	}
 	c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: deliveries run at READ COMMITTED, which allows lost updates and takes no gap locks, "+
 		"unlike your other transactions, which have innodb_snapshot_isolation or are SERIALIZABLE; "+
-		"a handler that reads a row and writes it back can overwrite a concurrent change; "+isolationAdvice)
+		"a handler that reads a row without FOR UPDATE and writes it back can overwrite a concurrent change; "+isolationAdvice)
 }
 
 // warnOfLockingRead logs, once per pool, that a locking read ran below the connection's own level.

@@ -251,3 +251,20 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 		}
 	})
 }
+
+// The plugin can neither remove such a wrapper, nor reach the handler's transaction from underneath it.
+func TestWriteThroughAWrapperOfTheBarePoolIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		pool, err := db.DB()
+		requireNoError(t, err)
+		err = viaDo(db, "e", func(tx *gorm.DB) error {
+			store := db.WithContext(tx.Statement.Context)
+			store.Statement.ConnPool = &wrappedConnPool{ConnPool: pool, plugin: &wrappingPlugin{}}
+			return writeOrder(store)
+		})
+		requireError(t, err, idempotency.ErrRefused)
+		assertOrderCount(t, db, "e", 0)
+	})
+}

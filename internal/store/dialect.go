@@ -37,9 +37,9 @@ type Dialect interface {
 	// only one.
 	SessionIsolationQuery() string
 
-	// DatabaseIDQuery returns the query for a text that identifies the running server, and the place where the connection
-	// finds its tables. The text is empty for a database without a name. The query needs no privilege.
-	DatabaseIDQuery() string
+	// DatabaseID returns a text that identifies the running server, and the place where conn finds its tables. It needs no
+	// privilege.
+	DatabaseID(ctx context.Context, conn gorm.ConnPool) (string, error)
 
 	// CurrentRead rewrites a query to read the latest committed rows instead of the transaction's snapshot. It returns
 	// the query unchanged if the database cannot do that, or does not need to.

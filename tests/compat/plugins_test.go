@@ -114,3 +114,24 @@ func TestResolverDoesNotMoveAnotherPoolsWrite(t *testing.T) {
 		t.Errorf("got %v, want ErrRefused", err)
 	}
 }
+
+// A Preload inherits the pool of its parent's table, which here is a second one on the same database.
+func TestPreloadFromAResolverSourceSeesTheHandlersWrites(t *testing.T) {
+	t.Parallel()
+	type event struct {
+		ID     string
+		Orders []order `gorm:"foreignKey:Event"`
+	}
+	dsn := gormtest.DSN(t)
+	db := openWithOrders(t, dsn, gorm.Config{})
+	requireNoError(t, db.Exec("CREATE TABLE events AS SELECT 'evt' AS id").Error)
+	requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Sources: []gorm.Dialector{postgres.Open(dsn)}}, "events")))
+
+	var found event
+	_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+		return errors.Join(tx.Create(&order{Event: "evt"}).Error, db.Preload("Orders").Take(&found).Error)
+	})
+	if err != nil || len(found.Orders) != 1 {
+		t.Errorf("got %+v, %v; want one order", found, err)
+	}
+}

@@ -178,9 +178,14 @@ func (Dialect) TxControl(query string) (keyword string, found bool) {
 // SessionIsolationQuery implements store.Dialect.
 func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }
 
-// DatabaseIDQuery implements store.Dialect. The start time, in microseconds, also tells a primary from its standby.
-func (Dialect) DatabaseIDQuery() string {
-	return "SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(), current_schemas(false))"
+// DatabaseID implements store.Dialect. The start time, in microseconds, also tells a primary from its standby. The search
+// path is the session's initial one, because a handler may have changed it for its transaction.
+func (Dialect) DatabaseID(ctx context.Context, conn gorm.ConnPool) (id string, err error) {
+	const query = `SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(),
+  replace(reset_val, '$user', coalesce(to_regnamespace(quote_ident(session_user))::text, '')))
+FROM pg_catalog.pg_settings WHERE name = 'search_path'`
+	err = conn.QueryRowContext(ctx, query).Scan(&id)
+	return id, err
 }
 
 // CurrentRead implements store.Dialect. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.

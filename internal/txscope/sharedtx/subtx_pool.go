@@ -32,8 +32,8 @@ func (s *Subtx) Release() {
 	s.acquired--
 }
 
-// DatabaseID runs the dialect's DatabaseIDQuery in the transaction. That counts as no subtransaction's work.
-func (s *Subtx) DatabaseID(ctx context.Context) (id string, err error) {
+// DatabaseID calls the dialect's method in the transaction. That counts as no subtransaction's work.
+func (s *Subtx) DatabaseID(ctx context.Context) (string, error) {
 	if s.Acquire() == nil {
 		return "", errEnded
 	}
@@ -42,8 +42,7 @@ func (s *Subtx) DatabaseID(ctx context.Context) (id string, err error) {
 		return "", err
 	}
 	defer s.t.unlock()
-	err = s.t.Conn.QueryRowContext(ctx, s.t.Dialect.DatabaseIDQuery()).Scan(&id)
-	return id, err
+	return s.t.Dialect.DatabaseID(ctx, s.t.Conn)
 }
 
 // drainIf makes Acquire fail if condition is true, and returns its result. condition runs with Transaction.mu held.
