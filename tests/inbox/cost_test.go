@@ -80,7 +80,7 @@ func explain(t *testing.T, pool *sql.DB, s statement) (plan string) {
 	if testdb.Of(t).Has(testdb.SQLite) {
 		prefix = "EXPLAIN QUERY PLAN "
 	}
-	if a.db.Name() == "mysql" {
+	if testdb.Of(t).Has(testdb.MySQL) {
 		prefix = "EXPLAIN FORMAT=TRADITIONAL " // MySQL 9 prints a tree by default.
 	}
 	query := s.query[strings.Index(s.query, "SELECT"):] // MariaDB cannot explain the SET STATEMENT before it.
