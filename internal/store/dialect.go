@@ -10,7 +10,7 @@ import (
 
 // Dialect is what package txscope must know about a database to run the application's own statements in a handler's
 // transaction.
-type Dialect interface {
+type Dialect interface { //nolint:interfacebloat // It lists everything that differs between databases.
 	ErrorClassifier
 
 	// IsUnavailable reports whether an error shows that the database cannot do any such work at the moment: it is

@@ -76,7 +76,7 @@ var protocolMutants = []mutant{
 	},
 	{
 		name:  "default-isolation-level",
-		file:  "call.go",
+		file:  "isolation.go",
 		old:   "return sql.LevelReadCommitted",
 		new:   "return sql.LevelDefault",
 		pkg:   "tests",
