@@ -7,6 +7,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -47,6 +48,22 @@ func TestDoctorNotesAStricterIsolationLevel(t *testing.T) {
 			}
 		}
 	}, testdb.IsolationLevels)
+}
+
+func TestDoctorWhileAStatementHasAnEmoji(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := testsql.Open(t, dsn)
+		var statement sync.WaitGroup
+		defer statement.Wait()
+		holder := db.Begin()
+		defer holder.Rollback()
+		holder.Exec("DO GET_LOCK(DATABASE(), 0)")
+		defer holder.Exec("DO RELEASE_LOCK(DATABASE())")
+		statement.Go(func() { db.Exec("DO GET_LOCK(DATABASE(), 60), '\U0001F600'") })
+		runSteps(t, dsn, []step{{durableCommits(t), "doctor", 0, "Findings: 0"}})
+	}, testdb.MySQL)
 }
 
 // If the role cannot see how long a key has been held, doctor reports the check as skipped.

@@ -272,9 +272,13 @@ const serverHealthQuery = `SELECT (SELECT GROUP_CONCAT(TABLE_NAME SEPARATOR ', '
     WHERE TABLE_SCHEMA = DATABASE() AND ENGINE IN (SELECT ENGINE FROM information_schema.ENGINES WHERE TRANSACTIONS = 'NO')),
   @@innodb_flush_log_at_trx_commit IN (0, 2) OR @@log_bin AND @@sync_binlog <> 1,
   CAST(@@read_only AS BINARY) NOT IN ('0', 'OFF') OR @@innodb_read_only
-    OR EXISTS (SELECT 1 FROM information_schema.PROCESSLIST WHERE USER = 'system user' AND COMMAND IN ('Slave_IO', 'Connect')
+    OR EXISTS (SELECT 1 FROM {processlist} WHERE USER = 'system user' AND COMMAND IN ('Slave_IO', 'Connect')
       AND (NOT ? OR STATE LIKE 'Waiting for % to send event')),
   (SELECT COALESCE(MAX(TABLE_ROWS), 0) FROM information_schema.TABLES WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?)`
+
+// processListQuery returns the name of the table of threads. On MySQL 9, reading that of information_schema fails while
+// any session's statement has binary data or an emoji. MariaDB, and MySQL before 8.0.22, lack the other one.
+const processListQuery = "SELECT COALESCE(/*!90000 'performance_schema.processlist',*/ 'information_schema.PROCESSLIST')"
 
 type serverHealth struct {
 	nonTransactionalTables sql.NullString
@@ -287,7 +291,12 @@ type serverHealth struct {
 func (a admin) serverCheck(tx gorm.ConnPool) store.HealthCheck {
 	return func(ctx context.Context, report *store.HealthReport) error {
 		schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
-		row := gormconn.Unwrap(tx).QueryRowContext(ctx, serverHealthQuery, report.Cluster.IsGroup(), schema, a.table.Name)
+		var processList string
+		if err := gormconn.Unwrap(tx).QueryRowContext(ctx, processListQuery).Scan(&processList); err != nil {
+			return err
+		}
+		query := strings.Replace(serverHealthQuery, "{processlist}", processList, 1)
+		row := gormconn.Unwrap(tx).QueryRowContext(ctx, query, report.Cluster.IsGroup(), schema, a.table.Name)
 		var server serverHealth
 		if err := row.Scan(&server.nonTransactionalTables, &server.notDurable, &server.replica, &server.estimatedKeys); err != nil {
 			return err
