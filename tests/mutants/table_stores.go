@@ -62,7 +62,7 @@ var mysqlAndSQLiteMutants = []mutant{
 		name:  "mysql-table-is-not-checked",
 		file:  "internal/store/mysql/cluster.go",
 		old:   "t.store.inspect(t.ctx, t.executor())",
-		new:   "store.NoCluster, error(nil)",
+		new:   "sqlbase.Server{}, error(nil)",
 		pkg:   "tests/stores",
 		tests: []string{"TestInvalidSchemaOnMySQL"},
 	},
