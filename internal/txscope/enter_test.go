@@ -66,7 +66,7 @@ func TestEnterOnAnotherPoolWhileHandlerEnds(t *testing.T) {
 				endHandler()
 			}
 		}}
-		db := &gorm.DB{Statement: &gorm.Statement{ConnPool: pool, Context: ctx}}
+		db := &gorm.DB{Config: &gorm.Config{ConnPool: pool}, Statement: &gorm.Statement{ConnPool: pool, Context: ctx}}
 
 		var s Scope
 		err := s.Enter(db)
@@ -97,7 +97,7 @@ type unusedTx struct {
 func TestProcessIsNotIdleWhileACallUsesTheCallersConnection(t *testing.T) {
 	for name, conn := range map[string]gorm.ConnPool{"transaction": &unusedTx{}, "connection": &sql.Conn{}} {
 		var s Scope
-		db := &gorm.DB{Statement: &gorm.Statement{ConnPool: conn, Context: t.Context()}}
+		db := &gorm.DB{Config: &gorm.Config{ConnPool: conn}, Statement: &gorm.Statement{ConnPool: conn, Context: t.Context()}}
 		if err := s.Enter(db); err != nil {
 			t.Fatal(err)
 		}
