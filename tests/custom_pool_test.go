@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -266,5 +267,45 @@ func TestWriteThroughAWrapperOfTheBarePoolIsRejected(t *testing.T) {
 		})
 		requireError(t, err, idempotency.ErrRefused)
 		assertOrderCount(t, db, "e", 0)
+	})
+}
+
+// contextPool is an application-defined pool that executes a statement in the transaction that its context carries.
+type contextPool struct{ gorm.ConnPool }
+
+type contextPoolKey struct{}
+
+func (p *contextPool) BeginTx(ctx context.Context, opts *sql.TxOptions) (*sql.Tx, error) {
+	return p.ConnPool.(*sql.DB).BeginTx(ctx, opts)
+}
+
+func (p *contextPool) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	if tx, ok := ctx.Value(contextPoolKey{}).(gorm.ConnPool); ok {
+		return tx.ExecContext(ctx, query, args...)
+	}
+	return p.ConnPool.ExecContext(ctx, query, args...)
+}
+
+// The plugin cannot tell such a pool from one whose writes survive a rollback.
+func TestPoolThatFindsTheTransactionWorksWithAWarning(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		plain := openDB(t, dbOptions{})
+		pool, err := plain.DB()
+		requireNoError(t, err)
+		logs := &logRecorder{}
+		db, err := gorm.Open(testdb.Of(t).PoolDialector(&contextPool{ConnPool: pool}), &gorm.Config{Logger: logs})
+		requireNoError(t, err)
+		requireNoError(t, db.Use(newPlugin()))
+		for _, failure := range []error{errRollback, nil} {
+			requireError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+				store := db.WithContext(context.WithValue(tx.Statement.Context, contextPoolKey{}, tx.Statement.ConnPool))
+				return errors.Join(store.Exec("INSERT INTO orders (event) VALUES ('e')").Error, failure)
+			}), failure)
+		}
+		assertOrderCount(t, plain, "e", 1)
+		if warnings := logs.linesAt("warn"); len(warnings) != 1 || !strings.Contains(warnings[0], "embeds gorm.ConnPool") {
+			t.Errorf("got the warnings %q, want one about the pool", warnings)
+		}
 	})
 }

@@ -115,8 +115,8 @@ func TestResolverDoesNotMoveAnotherPoolsWrite(t *testing.T) {
 	}
 }
 
-// A Preload inherits the pool of its parent's table, which here is a second one on the same database.
-func TestPreloadFromAResolverSourceSeesTheHandlersWrites(t *testing.T) {
+// Preload and FindInBatches pass on the pool of their table, which here is a second one on the same database.
+func TestStatementsThatInheritAResolverSourceJoin(t *testing.T) {
 	t.Parallel()
 	type event struct {
 		ID     string
@@ -127,9 +127,18 @@ func TestPreloadFromAResolverSourceSeesTheHandlersWrites(t *testing.T) {
 	requireNoError(t, db.Exec("CREATE TABLE events AS SELECT 'evt' AS id").Error)
 	requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Sources: []gorm.Dialector{postgres.Open(dsn)}}, "events")))
 
+	write := func(batch *gorm.DB, _ int) error { return batch.Create(&order{Event: "evt"}).Error }
+	errRollback := errors.New("roll back")
+	_, err := idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error {
+		return errors.Join(db.FindInBatches(&[]event{}, 10, write).Error, errRollback)
+	})
+	if !errors.Is(err, errRollback) {
+		t.Fatalf("got %v, want the handler's error", err)
+	}
+
 	var found event
-	_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-		return errors.Join(tx.Create(&order{Event: "evt"}).Error, db.Preload("Orders").Take(&found).Error)
+	_, err = idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error {
+		return errors.Join(db.FindInBatches(&[]event{}, 10, write).Error, db.Preload("Orders").Take(&found).Error)
 	})
 	if err != nil || len(found.Orders) != 1 {
 		t.Errorf("got %+v, %v; want one order", found, err)

@@ -179,11 +179,17 @@ func (Dialect) TxControl(query string) (keyword string, found bool) {
 func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }
 
 // DatabaseID implements store.Dialect. The start time, in microseconds, also tells a primary from its standby. The search
-// path is the session's initial one, because a handler may have changed it for its transaction.
+// path is the session's initial one, because a handler may have changed it for its transaction. It is reduced to the
+// schemas that exist, so that its spelling does not matter.
 func (Dialect) DatabaseID(ctx context.Context, conn gorm.ConnPool) (id string, err error) {
-	const query = `SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(),
-  replace(reset_val, '$user', coalesce(to_regnamespace(quote_ident(session_user))::text, '')))
-FROM pg_catalog.pg_settings WHERE name = 'search_path'`
+	const query = `SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(), ARRAY(
+  SELECT n.oid
+  FROM pg_catalog.pg_settings s,
+    regexp_matches(s.reset_val, '"((?:[^"]|"")*)"|([^,"[:space:]]+)', 'g') WITH ORDINALITY AS entry (groups, place),
+    coalesce(replace(entry.groups[1], '""', '"'), lower(entry.groups[2] COLLATE "C")) AS unquoted,
+    pg_catalog.pg_namespace n
+  WHERE s.name = 'search_path' AND n.nspname = coalesce(nullif(unquoted, '$user')::name, current_user)
+  GROUP BY n.oid ORDER BY min(entry.place)))`
 	err = conn.QueryRowContext(ctx, query).Scan(&id)
 	return id, err
 }
