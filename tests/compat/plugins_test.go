@@ -144,3 +144,25 @@ func TestStatementsThatInheritAResolverSourceJoin(t *testing.T) {
 		t.Errorf("got %+v, %v; want one order", found, err)
 	}
 }
+
+// The parent's source is another database, but the preloaded table has no resolver, and is in the handler's.
+func TestPreloadFromAResolverSourceSeesTheHandlersWrites(t *testing.T) {
+	t.Parallel()
+	type event struct {
+		ID     string
+		Orders []order `gorm:"foreignKey:Event"`
+	}
+	sourceDSN := gormtest.DSN(t)
+	source := openWithOrders(t, sourceDSN, gorm.Config{})
+	requireNoError(t, source.Exec("CREATE TABLE events AS SELECT 'evt' AS id").Error)
+	db := openWithOrders(t, gormtest.DSN(t), gorm.Config{})
+	requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Sources: []gorm.Dialector{postgres.Open(sourceDSN)}}, "events")))
+
+	var found event
+	_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+		return errors.Join(tx.Create(&order{Event: "evt"}).Error, db.Preload("Orders").Take(&found).Error)
+	})
+	if err != nil || len(found.Orders) != 1 {
+		t.Errorf("got %+v, %v; want one order", found, err)
+	}
+}
