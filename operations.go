@@ -137,11 +137,11 @@ func triageOf(db *gorm.DB) (triage.Triage, error) {
 // connection broke: a second Forget would not find the key that the first has deleted.
 func txRunner(db *gorm.DB, keys store.Store) store.TxRunner {
 	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
-		run := func(conn gorm.ConnPool) error { return fn(store.Executor{Conn: conn, Logger: db.Logger}) }
 		conn := gormconn.ConnOf(db)
 		if gormconn.InTransaction(conn) {
-			return run(conn)
+			return fn(store.Executor{Conn: conn, Pool: txscope.PoolOf(db), Logger: db.Logger})
 		}
+		run := func(conn gorm.ConnPool) error { return fn(store.Executor{Conn: conn, Logger: db.Logger}) }
 		if err := gormconn.CheckComparable(conn); err != nil {
 			return err
 		}

@@ -1,6 +1,11 @@
 package store
 
-import "context"
+import (
+	"cmp"
+	"context"
+
+	"gorm.io/gorm"
+)
 
 // Cluster is a kind of replicated cluster. Package doctor documents the values for users.
 type Cluster string
@@ -33,4 +38,32 @@ type ClusterReader interface {
 	// FindBatchInCluster takes the arguments of [Tx.ClaimBatch], and reports Stored for the keys that have a committed
 	// row. The rows have no Response.
 	FindBatchInCluster(ctx context.Context, source string, keys []BatchKey) ([]KeyState, error)
+}
+
+// QueryGuard is implemented by the [Dialect] of a database that can roll a transaction back without an error while it
+// prepares a query.
+type QueryGuard interface {
+	// GuardQuery returns where to send a statement that has arguments, so that such a rollback of tx becomes a conflict.
+	// It does no I/O for a pool that is not affected.
+	GuardQuery(ctx context.Context, pool, tx gorm.ConnPool, query string) (QueryTarget, error)
+
+	// UnguardedWarning returns a warning if db is in the application's own transaction, whose queries the library does not
+	// see, and they are known to be affected. It does so once per pool, and otherwise returns "". It does no I/O.
+	UnguardedWarning(pool gorm.ConnPool, db *gorm.DB) string
+}
+
+// QueryTarget is where one statement is sent, once. Finish must follow, before the connection's next statement.
+type QueryTarget struct {
+	Conn gorm.ConnPool
+
+	// AfterResult may be nil.
+	AfterResult func() error
+}
+
+// Finish takes the statement's error once its result is closed, and returns the error to report.
+func (t QueryTarget) Finish(err error) error {
+	if t.AfterResult == nil {
+		return err
+	}
+	return cmp.Or(err, t.AfterResult())
 }

@@ -24,6 +24,9 @@ type Executor struct {
 	// Pool is the pool that Conn belongs to, from which a store can tell the driver. It may be nil.
 	Pool gorm.ConnPool
 
+	// Guard checks the queries that have arguments. It may be nil.
+	Guard QueryGuard
+
 	// Expected reports whether the caller recovers from an error, which is then not logged as one. It may be nil.
 	Expected func(error) bool
 }
@@ -50,9 +53,21 @@ func (e Executor) Result(ctx context.Context, query string, args ...any) (result
 // There is no QueryRow: if preparing fails, GORM's statement cache returns a row whose Scan panics.
 func (e Executor) Query(ctx context.Context, scan func(*sql.Rows) error, query string, args ...any) error {
 	began := time.Now()
-	count, err := ScanRows(ctx, e.Conn, scan, query, args...)
+	count, err := e.scanGuarded(ctx, scan, query, args)
 	e.Trace(ctx, began, query, count, err)
 	return err
+}
+
+func (e Executor) scanGuarded(ctx context.Context, scan func(*sql.Rows) error, query string, args []any) (int64, error) {
+	if e.Guard == nil || len(args) == 0 {
+		return ScanRows(ctx, e.Conn, scan, query, args...)
+	}
+	target, err := e.Guard.GuardQuery(ctx, e.Pool, e.Conn, query)
+	if err != nil {
+		return 0, err
+	}
+	count, err := ScanRows(ctx, target.Conn, scan, query, args...)
+	return count, target.Finish(err)
 }
 
 // ScanRows is [Executor.Query] without logging. It returns the number of rows.

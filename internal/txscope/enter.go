@@ -7,6 +7,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
@@ -79,7 +80,7 @@ func (s *Scope) Enter(db *gorm.DB) error {
 		s.resumeLabels = sharedtx.Suspend()
 		return nil
 	case inRootTx:
-		s.callerTx = running.acquireTx(s.Conn, s.Dialect)
+		s.callerTx = running.acquireTx(s.Conn, s.Pool, s.Dialect)
 		return s.join(db, s.callerTx.Root())
 	case inSubtx:
 		return s.join(db, place.subtx)
@@ -200,4 +201,15 @@ func (s *Scope) releaseCallerTx() error {
 		_ = s.Conn.(gorm.TxCommitter).Rollback()
 	}
 	return cause
+}
+
+// WarnOfUnguardedQueries logs the warning of a [store.QueryGuard], if db is in a transaction.
+func WarnOfUnguardedQueries(db *gorm.DB, dialect store.Dialect) {
+	guard, hasGuard := dialect.(store.QueryGuard)
+	if !hasGuard || !gormconn.InTransaction(gormconn.ConnOf(db)) {
+		return
+	}
+	if warning := guard.UnguardedWarning(PoolOf(db), db); warning != "" {
+		db.Logger.Warn(Detach(db.Statement.Context), "%s", warning)
+	}
 }

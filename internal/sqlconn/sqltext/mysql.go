@@ -26,6 +26,12 @@ func ChangesDatabase(query string) bool {
 	return false
 }
 
+// IsDataChange reports whether query begins with an INSERT, UPDATE, DELETE or REPLACE.
+func IsDataChange(query string) bool {
+	l := MySQL.lexer(query)
+	return l.skipSetStatement(l.next()).is("INSERT", "UPDATE", "DELETE", "REPLACE")
+}
+
 // skipSetStatement skips MariaDB's prefix SET STATEMENT variable = value FOR, and returns the token after it. Without
 // that prefix, it returns first.
 func (l *lexer) skipSetStatement(first token) token {

@@ -98,9 +98,13 @@ func (i inbox) addArgs(ctx context.Context, e store.Executor, message store.NewM
 	if message.OrderingKey == "" {
 		return args, nil
 	}
+	e, err := guardedInCallerTx(ctx, e)
+	if err != nil {
+		return nil, err
+	}
 	var position int64
 	query, queryArgs := NextPositionQuery(i.Name, message)
-	err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&position) }, query, queryArgs...)
+	err = e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&position) }, query, queryArgs...)
 	return append(args, position), err
 }
 

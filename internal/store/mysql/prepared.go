@@ -138,6 +138,10 @@ func (c statementConn) ExecContext(ctx context.Context, _ string, args ...any) (
 	return c.statement.ExecContext(ctx, args...)
 }
 
+func (c statementConn) QueryContext(ctx context.Context, _ string, args ...any) (*sql.Rows, error) {
+	return c.statement.QueryContext(ctx, args...)
+}
+
 // isStaleStatement reports whether a prepared statement failed where a new one may succeed.
 func isStaleStatement(err error) bool {
 	const (

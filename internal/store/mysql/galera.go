@@ -1,0 +1,196 @@
+package mysql
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
+	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+)
+
+// Galera rolls a transaction back if it blocks a replicated write or a schema change, and reports that to its current or
+// next statement. But MariaDB responds to the preparation of a SELECT before it looks for such a conflict, and then drops
+// the error. The session continues without a transaction: each later write commits by itself, and COMMIT succeeds.
+//
+// By default, the driver prepares every statement that has arguments. On Galera, this file prepares such a query instead,
+// and checks that the transaction is still open before it runs. A later check would miss a stored function that writes.
+//
+// The queries of a handler, and of a joined claim, get here through package sharedtx. The library's other queries get here
+// through guarded.
+
+// errHiddenRollback takes the place of the error that the server has dropped.
+var errHiddenRollback = asConflict(errors.New("idempotency: the transaction ended while the server prepared a query"))
+
+// poolKind is how far a pool is affected.
+type poolKind int
+
+const (
+	unknownPool         poolKind = iota
+	unaffectedPool               // The server is not MariaDB in a Galera cluster.
+	interpolatingGalera          // The DSN has interpolateParams, so only GORM's PrepareStmt prepares.
+	preparingGalera              // The driver prepares each statement that has arguments.
+)
+
+// These facts do not depend on a table, so the stores of all plugins and inboxes share them.
+var (
+	poolKinds   poolmap.Map[poolKind]
+	warnedPools poolmap.Map[bool]
+)
+
+func kindOf(pool gorm.ConnPool) poolKind {
+	if gormconn.CheckComparable(pool) != nil {
+		return unknownPool
+	}
+	kind, _ := poolKinds.Load(pool)
+	return kind
+}
+
+var _ store.QueryGuard = Dialect{}
+
+// GuardQuery implements store.QueryGuard.
+func (Dialect) GuardQuery(ctx context.Context, pool, tx gorm.ConnPool, query string) (store.QueryTarget, error) {
+	if sqltext.IsDataChange(query) || kindOf(pool) != preparingGalera {
+		return store.QueryTarget{Conn: tx}, nil
+	}
+	if _, isPlainTx := tx.(*sql.Tx); !isPlainTx {
+		// The application's own type may rewrite a query, so it must not be bypassed. The check follows the result instead.
+		return store.QueryTarget{Conn: tx, AfterResult: func() error { return checkTxOpen(ctx, tx) }}, nil
+	}
+	statement, err := tx.PrepareContext(ctx, query)
+	if err != nil {
+		return store.QueryTarget{}, err
+	}
+	target := store.QueryTarget{Conn: statementConn{ConnPool: tx, statement: statement}, AfterResult: statement.Close}
+	if err := checkTxOpen(ctx, tx); err != nil {
+		return store.QueryTarget{}, target.Finish(err)
+	}
+	return target, nil
+}
+
+// checkTxOpen returns a conflict if the server has no transaction on the connection of tx.
+func checkTxOpen(ctx context.Context, tx gorm.ConnPool) error {
+	var isOpen bool
+	scan := func(rows *sql.Rows) error { return rows.Scan(&isOpen) }
+	if _, err := store.ScanRows(ctx, tx, scan, "SELECT 1 /*M! AND @@in_transaction*/"); err != nil {
+		return err
+	}
+	if !isOpen {
+		return errHiddenRollback
+	}
+	return nil
+}
+
+// guarded keeps the library's own queries from hiding the rollback of e's transaction. With the plain driver, they are
+// not prepared in the first place.
+func guarded(e store.Executor) store.Executor {
+	if hasPlainDriver(e.Pool) {
+		return inlining(e)
+	}
+	if kindOf(e.Pool) == preparingGalera && isUnsharedTx(e.Conn) {
+		e.Guard = Dialect{}
+	}
+	return e
+}
+
+// isUnsharedTx reports whether conn is a transaction whose statements bypass package sharedtx.
+func isUnsharedTx(conn gorm.ConnPool) bool {
+	return gormconn.InTransaction(conn) && sharedtx.SubtxOf(conn) == nil
+}
+
+// guardedInCallerTx is guarded for an operation without a claim, such as adding a message. Its process may never claim a
+// key, so it asks for the kind of server if it has to. It leaves e unchanged unless that has a Pool, and is in the
+// application's transaction.
+func guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, error) {
+	if gormconn.CheckComparable(e.Pool) != nil || !isUnsharedTx(e.Conn) || mocked.Is(e.Pool) {
+		return e, nil
+	}
+	if kindOf(e.Pool) != unknownPool || hasPlainDriver(e.Pool) {
+		return guarded(e), nil
+	}
+	cluster, err := findGalera(ctx, e)
+	if err != nil && !(Dialect{}).IsFromServer(recognize(err)) {
+		// A mock behind the wrapper has rejected the query. If the connection has failed instead, so will the next statement.
+		return e, nil
+	}
+	if err == nil {
+		err = recordPool(ctx, e, cluster)
+	}
+	return guarded(e), err
+}
+
+// findGalera returns store.Galera, or store.NoCluster for any other server.
+func findGalera(ctx context.Context, e store.Executor) (store.Cluster, error) {
+	const query = "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'"
+	found, err := store.ScanRows(ctx, e.Conn, func(*sql.Rows) error { return nil }, query)
+	if found == 0 {
+		return store.NoCluster, err
+	}
+	return store.Galera, err
+}
+
+// recordPool adds the pool of e to poolKinds. It sends nothing unless cluster is Galera. e must not inline arguments.
+func recordPool(ctx context.Context, e store.Executor, cluster store.Cluster) error {
+	if cluster != store.Galera {
+		poolKinds.Swap(e.Pool, unaffectedPool)
+		return nil
+	}
+	kind, err := inspectGalera(ctx, e)
+	if err != nil {
+		return wrapError("check the driver", err)
+	}
+	poolKinds.Swap(e.Pool, kind)
+	if kind != preparingGalera || !gormconn.InTransaction(e.Conn) {
+		return nil
+	}
+
+	// No query has been checked so far.
+	err = checkTxOpen(ctx, e.Conn)
+	if subtx := sharedtx.SubtxOf(e.Conn); subtx != nil && errors.Is(err, errHiddenRollback) {
+		subtx.Transaction().Abort(err)
+	}
+	return err
+}
+
+// inspectGalera finds out whether the driver prepares, which a wrapper hides from interpolatesParams. The server names a
+// column after the text that it has received.
+func inspectGalera(ctx context.Context, e store.Executor) (poolKind, error) {
+	var names []string
+	var isMariaDB bool
+	scan := func(rows *sql.Rows) (err error) {
+		names, err = rows.Columns()
+		return errors.Join(err, rows.Scan(new(any), &isMariaDB))
+	}
+	err := e.Query(ctx, scan, "SELECT ?, 0 /*M! + 1*/", 7)
+	switch {
+	case err != nil:
+		return unknownPool, err
+	case !isMariaDB:
+		return unaffectedPool, nil
+	case names[0] == "7":
+		return interpolatingGalera, nil
+	default:
+		return preparingGalera, nil
+	}
+}
+
+// UnguardedWarning implements store.QueryGuard.
+func (Dialect) UnguardedWarning(pool gorm.ConnPool, db *gorm.DB) string {
+	kind := kindOf(pool)
+	prepares := kind == preparingGalera || kind == interpolatingGalera && db.PrepareStmt
+	if !prepares || !isUnsharedTx(gormconn.ConnOf(db)) {
+		return ""
+	}
+	if warned := warnedPools.Swap(pool, true); warned {
+		return ""
+	}
+	return "idempotency: on Galera, a prepared SELECT in your own transaction, outside a handler, can hide that the transaction " +
+		"was rolled back; COMMIT then succeeds without the earlier writes, keys and messages; " +
+		"add interpolateParams=true to the DSN, and turn GORM's PrepareStmt off"
+}
