@@ -27,6 +27,13 @@ func TestGalera(t *testing.T) {
 		}
 	})
 	c.run(t, "pool is writable after an aborted read", testWritableAfterAbortedRead)
+	c.run(t, "conflict while a query is prepared", testConflictWhilePreparing)
+	c.run(t, "rollback at each prepared query", testRollbackAtEachPreparedQuery)
+	c.run(t, "queries are checked only where needed", testQueriesAreCheckedPerPool)
+	c.run(t, "checked statements are closed", testCheckedStatementsAreClosed)
+	c.run(t, "warning about the caller's queries", testCallerIsWarnedOnce)
+	c.run(t, "contested events", testContestedEvents)
+	c.run(t, "contested messages", testContestedMessages)
 	c.run(t, "store contract", testStoreContract)
 	c.run(t, "node outside the majority", testNodeOutsideMajority)
 	c.run(t, "node killed and rejoined", testNodeKilledAndRejoined)

@@ -63,9 +63,23 @@ func (c cluster) connect(t *testing.T, config idempotency.Config) []*gorm.DB {
 func (c cluster) open(t *testing.T) []*gorm.DB {
 	t.Helper()
 	nodes := c.connect(t, idempotency.Config{})
-	requireNoError(t, migrations.Up(t.Context(), poolOf(t, nodes[0])))
-	requireNoError(t, nodes[0].AutoMigrate(&Order{}, &Counter{}))
-	requireNoError(t, nodes[0].Create(&Counter{ID: 1}).Error)
+	createTables(t, nodes[0])
+	catchUp(t, nodes...)
+	return nodes
+}
+
+func createTables(t *testing.T, db *gorm.DB) {
+	t.Helper()
+	requireNoError(t, migrations.Up(t.Context(), poolOf(t, db)))
+	requireNoError(t, db.AutoMigrate(&Order{}, &Counter{}))
+	requireNoError(t, db.Create(&Counter{ID: 1}).Error)
+}
+
+// openWithInbox is like open, but also creates the inbox.
+func (c cluster) openWithInbox(t *testing.T) []*gorm.DB {
+	t.Helper()
+	nodes := c.open(t)
+	requireNoError(t, migrations.Up(t.Context(), poolOf(t, nodes[0]), migrations.WithInbox()))
 	catchUp(t, nodes...)
 	return nodes
 }

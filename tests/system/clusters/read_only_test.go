@@ -13,7 +13,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
-	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // Another node aborts a transaction after its query. Galera reports that to the next statement. If that is ROLLBACK, a
@@ -91,8 +90,7 @@ func testWritableAfterAbortedRead(t *testing.T, c cluster) {
 // openWithMessage is like open, but also creates an inbox with a due message.
 func (c cluster) openWithMessage(t *testing.T) []*gorm.DB {
 	t.Helper()
-	nodes := c.open(t)
-	requireNoError(t, migrations.Up(t.Context(), poolOf(t, nodes[0]), migrations.WithInbox()))
+	nodes := c.openWithInbox(t)
 	in, err := inbox.New(nodes[0], inbox.Config{})
 	requireNoError(t, err)
 	requireNoError(t, in.Add(nodes[0], inbox.Message{Source: source, ID: "due"}))
