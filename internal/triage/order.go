@@ -88,7 +88,7 @@ func SortByPosition(messages []Event) {
 	})
 }
 
-// LacksOrderingKey reports that the message is a webhook whose ordering key could not be stored. A retry runs it without order.
+// LacksOrderingKey reports that the message is a webhook whose ordering key could not be stored. If retried, it runs without order.
 func (e Event) LacksOrderingKey() bool {
 	return e.OrderingKey == "" && strings.HasPrefix(strings.TrimPrefix(e.Error, store.CancelPrefix), store.NoOrderingKeyPrefix)
 }

@@ -64,6 +64,9 @@ type Summary struct {
 	// Ordered is the number of messages that have an ordering key.
 	Ordered int64
 
+	// Redelivered is the number of dead letters that [Triage.RecountForRetry] has omitted from the other fields.
+	Redelivered int64
+
 	// RunningKeys has the keys of up to maxRunningKeys running messages.
 	RunningKeys []store.Key
 

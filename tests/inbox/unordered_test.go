@@ -99,6 +99,63 @@ func TestRetryRunsAnEventWithoutItsOrderingKey(t *testing.T) {
 	})
 }
 
+// newRedeliveredRefund returns an app in which "paid" is a dead letter. "refunded" has a dead letter without an ordering key,
+// and a redelivery that waits for "paid".
+func newRedeliveredRefund(t *testing.T) *app {
+	t.Helper()
+	a := newApp(t, setup{})
+	endpoint := a.Webhook(stripeByCustomer(), storeOrderingKey)
+	deliver(t, endpoint, stripeRequest(t, `{"id":"paid","customer":"c"}`))
+	a.cancelEvent("paid")
+	a.failDelivery(`{"id":"refunded","customer":"c","pending_webhooks":2}`, failingKey)
+	deliver(t, endpoint, stripeRequest(t, `{"id":"refunded","customer":"c","pending_webhooks":1}`))
+	a.runOnce()
+	a.requireCounts(1, 2)
+	return a
+}
+
+func (a *app) cancelEvent(id string) {
+	a.t.Helper()
+	if _, err := a.Cancel(a.t.Context(), inbox.Filter{ID: id}); err != nil {
+		a.t.Fatal(err)
+	}
+}
+
+func TestBulkRetryKeepsTheOrderOfARedeliveredEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newRedeliveredRefund(t)
+		a.retry(inbox.Filter{Source: "stripe"}, 1)
+		a.requireLogged("run without order", 0)
+		a.runOnce()
+		a.requireOrders("paid:c", "refunded:c")
+		a.requireEmpty()
+	})
+}
+
+func TestBulkRetryPrefersARedeliveryThatIsADeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newRedeliveredRefund(t)
+		a.cancelEvent("refunded")
+		a.retry(inbox.Filter{Force: true}, 2)
+		a.runOnce()
+		a.requireOrders("paid:c", "refunded:c")
+		a.requireEmpty()
+	})
+}
+
+func TestRetryByIDRunsARedeliveredEventWithoutOrder(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newRedeliveredRefund(t)
+		a.retry(inbox.Filter{ID: "refunded"}, 1)
+		a.requireLogged("run without order", 1)
+		a.runOnce()
+		a.requireOrders("refunded:")
+	})
+}
+
 func TestUnusableOrderingKeyLeavesAKnownEventAlone(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
