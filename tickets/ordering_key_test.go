@@ -155,3 +155,23 @@ func TestRetryConfirmationStatesItsLimits(t *testing.T) {
 		})
 	})
 }
+
+func TestBulkRetryOmitsTheDeadLetterOfARedeliveredEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("shopify", store.NoOrderingKeyPrefix+"bug", "refunded")
+		i.block("1234", "paid", "refunded")
+		h := i.ui(tickets.Options{AllowActions: true})
+		const all = "/?confirm=retry&dead"
+		const omits = "omits 1 dead letter"
+		checkPages(t, h, []pageCheck{
+			{target: all, want: []string{omits}, notWant: []string{"without order"}},
+			{target: all + "&id=refund", want: []string{"Nothing to retry", omits}, notWant: []string{"No events match"}},
+			{target: all + "&source=shopify&event=refunded", want: []string{"runs 1 message without order"}, notWant: []string{omits}},
+			{target: "/?confirm=discard&dead", want: []string{"Discard 2 dead letters?"}},
+		})
+		submit(t, h, confirm(t, h, all, "Retry 1 dead letter?"), "Retried 1 message")
+		i.wantDead("refunded")
+	})
+}

@@ -205,7 +205,8 @@ func (l *listCommand) recoveryNotes(events []triage.Event, summary triage.Summar
 			`After a fix, run "idempotency retry" with `+retryFlags+".")
 	}
 	if summary.Unordered > 0 {
-		notes = append(notes, "A retry would run "+quantity(summary.Unordered, "dead letter")+" without order. "+redeliveryAdvice)
+		notes = append(notes, "A retry would run "+quantity(summary.Unordered, "dead letter")+" without order, "+
+			"unless the event has been redelivered with its key. "+redeliveryAdvice)
 	}
 	if slices.ContainsFunc(events, hasOrderingKey) {
 		notes = append(notes, `A dead letter with an ordering key holds back the later messages of that key. "idempotency show ID" prints how many.`)

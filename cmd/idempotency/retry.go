@@ -36,7 +36,9 @@ also covers the expired messages that it holds back.
 run first. Use it if the event needs one that arrived after it. It rejects a
 running event, even with --force.
 
-A webhook that was stored without its ordering key is retried without order.
+A webhook that was stored without its ordering key is retried without order. If
+a redelivery with the key is in the inbox, only a retry by ID includes the dead
+letter without the key.
 
 If the workers are slower than --rate, new messages of the same source wait
 behind the retried ones. To change the rate of an earlier retry, repeat it.
@@ -138,7 +140,14 @@ func (r *retryCommand) plan(command *cobra.Command, args []string, db *gorm.DB) 
 		return retryPlan{}, err
 	}
 	messages, err := r.count(command, t, r.kindsOf(t))
-	return retryPlan{target: t, messages: messages, failures: failures.Failures}, err
+	if err != nil {
+		return retryPlan{}, err
+	}
+	messages, err = r.triage.RecountForRetry(command.Context(), messages)
+	if err != nil {
+		return retryPlan{}, fmt.Errorf("nothing was changed, because the search for redeliveries did not finish: %w", err)
+	}
+	return retryPlan{target: t, messages: messages, failures: failures.Failures}, nil
 }
 
 // kindsOf returns the kinds of a target's messages that the command changes.
@@ -162,6 +171,12 @@ func (r *retryCommand) kindsOf(t target) triage.Kinds {
 // error.
 func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Counts, error) {
 	matched := plan.messages.Total()
+	isAllRedelivered := matched == 0 && plan.messages.Redelivered > 0
+	if isAllRedelivered { // The selection has matched, so a script must not fail.
+		printNotes(command, r.planNotes(plan)...)
+		r.printResultf(command, "Nothing was changed.")
+		return triage.Counts{}, nil
+	}
 	if matched == 0 {
 		return triage.Counts{}, r.nothingToRetry(command.Context(), plan)
 	}
@@ -276,6 +291,10 @@ func (r *retryCommand) orderNotes(plan retryPlan) []string {
 	}
 	if unordered := plan.messages.Unordered; unordered > 0 {
 		notes = append(notes, "This runs "+quantity(unordered, "message")+" without order, because no ordering key was stored. "+redeliveryAdvice)
+	}
+	if redelivered := plan.messages.Redelivered; redelivered > 0 {
+		notes = append(notes, "This omits "+quantity(redelivered, "dead letter")+" whose event was redelivered with its ordering key. "+
+			"Processing the redelivery deletes such a dead letter. If the redelivery has failed too, include it in a retry.")
 	}
 	if r.force && plan.messages.Ordered > 0 {
 		notes = append(notes, "--force also covers the pending messages with the same ordering keys, if they have expired.")

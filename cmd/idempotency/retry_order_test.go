@@ -13,6 +13,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/webhook"
@@ -127,5 +128,51 @@ func TestRetryReportsAMissingOrderingKey(t *testing.T) {
 			{"", "show stripe evt_1", 1, "have the event redelivered"},
 			{"", "retry --source stripe --yes", 0, "runs 1 message without order|Retried 1 dead letter"},
 		})
+	})
+}
+
+// addUnorderedCopy gives "sent" a second payload, as a dead letter that lacks its ordering key.
+func (r *reversedInvoice) addUnorderedCopy(t *testing.T) {
+	t.Helper()
+	if err := r.Add(testsql.Open(t, r.dsn), inbox.Message{Source: "shop", ID: "sent", Body: []byte("{}")}); err != nil {
+		t.Fatal(err)
+	}
+	testsql.Exec(t, r.dsn, "UPDATE idempotency_keys_inbox SET run_at = NULL, failed_at = received_at, last_error = '"+
+		store.NoOrderingKeyPrefix+"bug' WHERE ordering_key IS NULL")
+}
+
+func TestBulkRetryAnnouncesOnlyWhatItRetries(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		r := newReversedInvoice(t)
+		r.addUnorderedCopy(t)
+		testsql.Exec(t, r.dsn, "UPDATE idempotency_keys_inbox SET safe_until = received_at WHERE ordering_key IS NULL")
+		var out strings.Builder
+		status := run(t.Context(), []string{"retry", "--all", "--yes", "--dsn", r.dsn}, &out, &out)
+		if status != 0 || strings.Contains(out.String(), "without order") {
+			t.Errorf("got status %d, want 0 and no warning about the order\n%s", status, &out)
+		}
+		for _, want := range []string{"Found 1 waiting message:", "omits 1 dead letter", "Retried 1 waiting message."} {
+			if !strings.Contains(out.String(), want) {
+				t.Errorf("want %q in\n%s", want, &out)
+			}
+		}
+		r.work(t, "")
+	})
+}
+
+func TestBulkRetryOmitsADeadLetterUntilItsRedeliveryIsDiscarded(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		r := newReversedInvoice(t)
+		r.addUnorderedCopy(t)
+		runSteps(t, r.dsn, []step{
+			{"", "retry shop sent --dry-run", 0, "runs 1 message without order"},
+			{"", "cancel shop sent --yes", 0, "Cancelled 1"},
+			{"", "retry --error bug --yes", 0, "omits 1 dead letter|Nothing was changed"},
+			{"", "discard --error cancelled --yes", 0, "1 dead letter"},
+			{"", "retry --error bug --yes", 0, "runs 1 message without order|Retried 1 dead letter."},
+		})
+		r.work(t, "sent")
 	})
 }

@@ -27,6 +27,9 @@ type confirmation struct {
 	// Unordered is the number of messages that a retry would run without order, because their ordering keys were not stored.
 	Unordered int64
 
+	// Redelivered is the number of dead letters that a retry omits, because their events were redelivered with ordering keys.
+	Redelivered int64
+
 	// HasOrderingKeys reports that the action also affects the messages that the selected ones hold back.
 	HasOrderingKeys bool
 
@@ -78,6 +81,9 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	} else {
 		summary, err = p.triage.Summarize(ctx, selection)
 	}
+	if err == nil && requested == retryAction {
+		summary, err = p.triage.RecountForRetry(ctx, summary)
+	}
 	if err != nil {
 		return err
 	}
@@ -87,6 +93,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 		c.Expired = summary.Expired
 		c.Cancelled = summary.Cancelled
 		c.Unordered = summary.Unordered
+		c.Redelivered = summary.Redelivered
 		c.Duration = triage.Spread(c.Count, triage.DefaultRate).Round(time.Second)
 	}
 	switch {
