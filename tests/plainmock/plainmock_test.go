@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/DATA-DOG/go-sqlmock"
+	"github.com/jackc/pgx/v5/pgconn"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
@@ -125,5 +126,23 @@ func TestPluginAcceptsAPoolThatWasNeverOpened(t *testing.T) {
 	}
 	if err := db.Use(idempotency.New(idempotency.Config{})); err != nil {
 		t.Error(err)
+	}
+}
+
+// A real connection would be discarded, but that of a mock cannot be reopened.
+func TestMockSurvivesAReadOnlyError(t *testing.T) {
+	t.Parallel()
+	db, mock := open(t)
+	db = db.Session(&gorm.Session{Logger: logger.Discard})
+	readOnly := &pgconn.PgError{Code: "25006"}
+	for range 2 {
+		mock.ExpectBegin()
+		mock.ExpectQuery(`INSERT INTO "idempotency_keys"`).WillReturnError(readOnly)
+		mock.ExpectRollback()
+
+		_, err := idempotency.Do(db, "shop", "1", nil, func(*gorm.DB) error { return nil })
+		if !errors.Is(err, readOnly) {
+			t.Fatalf("got error %v, want %v", err, readOnly)
+		}
 	}
 }

@@ -41,6 +41,7 @@ func (t *pipelinedTx) Claim(key store.Key, digest []byte) (store.KeyState, error
 	ctx, cancel := t.claimContext()
 	defer cancel()
 	state, err := claim(ctx, t, key, digest)
+	discardIfReadOnly(t.pool, t.executor.Conn, err)
 	return state, claimError(ctx, err)
 }
 

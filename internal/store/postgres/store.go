@@ -67,6 +67,7 @@ func (s *Store) RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Ac
 	}
 	defer func() { _ = gormconn.Rollback(tx) }()
 	if err := fn(tx); err != nil {
+		discardIfReadOnly(pool, tx, err)
 		return err
 	}
 	if access == store.ReadOnly {
