@@ -19,7 +19,7 @@ import (
 
 // A read-only server, such as a standby, rejects the claim. It does so even for an existing key, because its data may
 // be older than the primary's. lib/pq is not tested: it begins every transaction with READ WRITE, which overrides the
-// setting. A real standby rejects that BEGIN with the same SQLSTATE.
+// setting. A real standby rejects that BEGIN with SQLSTATE 0A000.
 func TestReadOnlyServerIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, d := range drivers {

@@ -80,8 +80,20 @@ var startShared = sync.OnceValue(func() error {
 // Start starts a server that only the calling test uses, and stops it when the test ends.
 func Start(t testing.TB, settings map[string]string) *pgserver.Server {
 	t.Helper()
+	return start(t, pgserver.Options{Settings: settings})
+}
+
+// StartStandby is like [Start], for a streaming standby. It needs an installed PostgreSQL, which has pg_basebackup.
+func StartStandby(t testing.TB, primary *pgserver.Server) *pgserver.Server {
+	t.Helper()
+	return start(t, pgserver.Options{Primary: primary})
+}
+
+func start(t testing.TB, options pgserver.Options) *pgserver.Server {
+	t.Helper()
 	Require(t)
-	server, err := pgserver.Start(t.Context(), pgserver.Options{Settings: settings, StallTimeout: pgserver.ShortStallTimeout})
+	options.StallTimeout = pgserver.ShortStallTimeout
+	server, err := pgserver.Start(t.Context(), options)
 	if errors.Is(err, pgserver.ErrNoPrograms) || errors.Is(err, pgserver.ErrUnsupported) {
 		skipOrFail(t, fmt.Errorf("the test starts its own server, so it cannot use %s: %w", dsnVariable, err))
 	}

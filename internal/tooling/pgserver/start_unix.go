@@ -74,6 +74,9 @@ func Start(ctx context.Context, options Options) (*Server, error) {
 	}
 	installDir, major := findInstalled(ctx)
 	installed := major > 0
+	if options.Primary != nil && !installed {
+		return nil, fmt.Errorf("a standby needs pg_basebackup: %w", ErrNoPrograms)
+	}
 	if installed {
 		args = append(args, "--binaries="+installDir, fmt.Sprintf("--postgres-version=%d.0.0", major))
 	} else {
