@@ -50,8 +50,9 @@ func (t *target) applyOptional(ctx context.Context, db *sql.DB, o options) error
 		if err == nil {
 			continue
 		}
+		isLeased := errors.Is(err, errGroupLeased)
 		timedOut := errors.Is(err, context.DeadlineExceeded) || t.backend.isTimeout(err)
-		if timedOut {
+		if timedOut && !isLeased {
 			err = fmt.Errorf("%w; retry while no backup or long transaction is running", err)
 		}
 		switch {
@@ -59,7 +60,7 @@ func (t *target) applyOptional(ctx context.Context, db *sql.DB, o options) error
 			o.inform(ctx, errOtherBuilder.Error()+", so this run skips them; let it finish before you repair an index")
 		case m.concurrent:
 			o.warn(ctx, "deliveries work, but an index may be missing until you migrate again: "+err.Error())
-		case timedOut, errors.Is(err, errPartlyApplied), t.backend.isPermissionDenied(err):
+		case timedOut, isLeased, errors.Is(err, errPartlyApplied), t.backend.isPermissionDenied(err):
 			o.warn(ctx, "the inbox works, but may reject messages with ordering keys until you migrate again: "+err.Error())
 		default:
 			return err

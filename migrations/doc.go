@@ -40,7 +40,7 @@
 //
 // Every replica of a service may call [Up] when it starts. Concurrent runs are serialized, and later runs are no-ops.
 // They take no session-level lock that a crash, or a pooler such as PgBouncer in transaction mode, could leave held.
-// On multi-primary Group Replication, first apply the inbox's migrations through one member.
+// On multi-primary Group Replication, the inbox's migrations use a lease: see docs/reference/scale-out.md for its limits.
 //
 // # Dependencies
 //

@@ -56,6 +56,11 @@ func (b mysqlBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migrat
 		return err
 	}
 	defer conn.Close()
+	release, err := b.leaseGroup(ctx, conn, m)
+	if err != nil {
+		return err
+	}
+	defer release()
 	for attempt := 1; ; attempt++ {
 		err := b.applyOnConn(ctx, conn, m, restoreLockWait)
 		if err == nil || !isMySQLAlterConflict(err) || attempt == attempts {

@@ -25,6 +25,12 @@ const clusterQuery = `SELECT CASE
     ELSE '' END AS kind
   FROM /*!80000 performance_schema.session_variables*/ /*M! information_schema.SESSION_VARIABLES*/`
 
+// ClusterOf returns the kind of cluster that a server belongs to.
+func ClusterOf(ctx context.Context, q store.Querier) (cluster store.Cluster, err error) {
+	_, err = store.ScanRows(ctx, q, func(rows *sql.Rows) error { return rows.Scan(&cluster) }, clusterQuery)
+	return cluster, err
+}
+
 // groupModeLifetime is how long a group is assumed to stay in single-primary mode, which an operator can change online.
 const groupModeLifetime = time.Minute
 

@@ -17,7 +17,6 @@ func TestGalera(t *testing.T) {
 	t.Parallel()
 	c := start(t, mysqlserver.StartGalera)
 	runWithManyWriters(t, c)
-	c.run(t, "concurrent migrations of the inbox", testConcurrentInboxMigrations)
 	c.run(t, "call in a transaction loses a conflict", testJoinedCallLoses)
 	c.run(t, "call in a transaction after a conflict", testJoinedCallAfterConflict)
 	c.run(t, "duplicates in transactions", testJoinedDuplicates)
@@ -43,6 +42,7 @@ func TestMultiPrimaryGroup(t *testing.T) {
 	t.Parallel()
 	c := start(t, mysqlserver.StartMultiPrimaryGroup)
 	runWithManyWriters(t, c)
+	c.run(t, "lease of a migration", testMigrationLease)
 	c.run(t, "calls in a transaction are rejected", testJoinedCallsAreRejected)
 	c.run(t, "doctor", func(t *testing.T, c cluster) {
 		for _, db := range c.open(t) {
@@ -77,5 +77,7 @@ func runWithManyWriters(t *testing.T, c cluster) {
 	c.run(t, "WithBefore on a lagging node", testWithBeforeOnLaggingNode)
 	c.run(t, "transaction too large", testTransactionTooLarge)
 	c.run(t, "concurrent migrations", testConcurrentMigrations)
+	c.run(t, "concurrent migrations of the inbox", testConcurrentInboxMigrations)
+	c.run(t, "the manual's DSN for causal reads", testDocumentedCausalReads)
 	c.run(t, "concurrent sweepers", testConcurrentSweepers)
 }

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -19,7 +21,6 @@ import (
 
 func testConcurrentMigrations(t *testing.T, c cluster) { migrateOnAllNodes(t, c) }
 
-// Group Replication does not support an ALTER TABLE from several members.
 func testConcurrentInboxMigrations(t *testing.T, c cluster) {
 	migrateOnAllNodes(t, c, migrations.WithInbox())
 }
@@ -45,6 +46,26 @@ func migrateOnAllNodes(t *testing.T, c cluster, opts ...migrations.Option) {
 			}
 		}
 	}
+}
+
+func testDocumentedCausalReads(t *testing.T, c cluster) {
+	nodes := c.open(t)
+	var variable string
+	requireNoError(t, nodes[0].Raw("SELECT /*!80000 'group_replication_consistency'*/ /*M! 'wsrep_sync_wait'*/").Scan(&variable).Error)
+	manual, err := os.ReadFile("../../../docs/reference/scale-out.md")
+	requireNoError(t, err)
+	parameter := regexp.MustCompile("`" + variable + "=[^`]+`").FindString(string(manual))
+	if parameter == "" {
+		t.Fatalf("the manual does not set %s", variable)
+	}
+	reader := new(wire).connect(t, dsnOf(nodes[1])+"&"+strings.Trim(parameter, "`"), plainPool)
+	for i := range 50 {
+		event := fmt.Sprint("event ", i)
+		requireNoError(t, viaDo(nodes[0], event, "", increment).err)
+		_, err := idempotency.Lookup(t.Context(), reader, source, event)
+		requireNoError(t, err)
+	}
+	requireNoError(t, viaDo(reader, "on the reader", "", increment).err)
 }
 
 func testConcurrentSweepers(t *testing.T, c cluster) {
