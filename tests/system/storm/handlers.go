@@ -36,6 +36,13 @@ func statement(sql string, args ...any) step {
 	}
 }
 
+// readAccount returns a step that reads with a parameter. On Galera, preparing it can hide a rollback from the next write.
+func readAccount(id int) step {
+	return func(db *gorm.DB) error {
+		return db.Raw(`SELECT total FROM accounts WHERE id = ?`, id).Scan(new(int)).Error
+	}
+}
+
 // write processes an event: it inserts a row into each of three tables, and increments the totals of two accounts. A
 // handler fault is injected at a random position after the first write.
 func (a *application) write(tx *gorm.DB, d delivery, token string) error {
@@ -44,6 +51,7 @@ func (a *application) write(tx *gorm.DB, d delivery, token string) error {
 		statement(`INSERT INTO orders (event, body, token) VALUES (?, ?, ?)`, d.Event, d.Body, token),
 		statement(`INSERT INTO payments (event) VALUES (?)`, d.Event),
 		statement(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+account[0]),
+		readAccount(1 + account[0]),
 		statement(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+account[1]),
 		func(db *gorm.DB) error {
 			if a.bug == "other connection" {

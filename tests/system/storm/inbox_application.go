@@ -125,6 +125,9 @@ func (s *shop) purchase(tx *gorm.DB, event webhook.Event) error {
 	if err := purchases.Exec(`INSERT INTO purchases VALUES (?, ?)`, event.ID, token).Error; err != nil {
 		return err
 	}
+	if err := readAccount(1)(tx); err != nil {
+		return err
+	}
 	if err := s.inbox.Add(outbox, inbox.Message{Source: chargeSource, ID: event.ID, Body: []byte(token)}); err != nil {
 		return err
 	}
@@ -133,7 +136,11 @@ func (s *shop) purchase(tx *gorm.DB, event webhook.Event) error {
 		_ = killSelf()
 		select {} // The signal is asynchronous, and the handler must not return.
 	}
-	if err := tx.Exec(`UPDATE accounts SET total = total + 1 WHERE id = ?`, 1+rand.IntN(s.database.accounts)).Error; err != nil {
+	account := 1 + rand.IntN(s.database.accounts)
+	if err := tx.Exec(`UPDATE accounts SET total = total + 1 WHERE id = ?`, account).Error; err != nil {
+		return err
+	}
+	if err := readAccount(account)(tx); err != nil { // The inbox deletes the message next.
 		return err
 	}
 	return s.failSometimes(tx)

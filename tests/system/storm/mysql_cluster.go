@@ -58,7 +58,7 @@ func (s *storm) startMySQLCluster(ctx context.Context) (err error) {
 	causalReads := "wsrep_sync_wait=1" // The checker must see the commits of all nodes.
 	var singlePrimary bool
 	if first.QueryRowContext(ctx, `SELECT @@group_replication_single_primary_mode`).Scan(&singlePrimary) == nil {
-		causalReads = "group_replication_consistency=BEFORE"
+		causalReads = "group_replication_consistency=%27BEFORE%27"
 		if !singlePrimary { // The library rejects these patterns.
 			delete(writePatterns, "joined")
 			delete(writePatterns, "joined, commits anyway")
@@ -89,9 +89,5 @@ func (s *storm) startGalera() ([]string, error) {
 	s.nemeses = []nemesis{
 		{faults: map[string]fault{"node killed and rejoined": killAndRejoin}, pause: 10 * time.Second, lock: s.failover.RLocker()},
 	}
-	nodes, err := cluster.Create()
-	for i, node := range nodes { // With a prepared SELECT, the server can roll a transaction back without an error.
-		nodes[i] = withParameters(node, "interpolateParams=true")
-	}
-	return nodes, err
+	return cluster.Create()
 }
