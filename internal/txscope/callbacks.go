@@ -169,5 +169,8 @@ func afterAll(op operation) func(*gorm.DB) {
 	return func(db *gorm.DB) {
 		releaseStatement(db)
 		recordExpiredStatement(db, op)
+		if op == opRow {
+			recordRows(db)
+		}
 	}
 }
