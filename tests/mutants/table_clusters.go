@@ -27,6 +27,15 @@ var clusterMutants = []mutant{
 		tests: []string{"TestOnlyUnsafeSavepointsAreRejected"},
 	},
 	{
+		name:      "hidden-rollback-goes-unnoticed",
+		file:      "internal/store/mysql/galera.go",
+		old:       "if !isOpen {",
+		new:       "if false {",
+		pkg:       "tests",
+		tests:     []string{"TestHiddenRollbackIsAConflict"},
+		databases: "mysql",
+	},
+	{
 		name:  "shard-locks-stay-disabled",
 		file:  "internal/store/postgres/batch.go",
 		old:   `t.executor.Exec(t.ctx, "claim keys", restoreShardLocks)`,

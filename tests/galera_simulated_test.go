@@ -1,0 +1,90 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	client "github.com/go-sql-driver/mysql"
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// simulatedGalera makes a single server look like a Galera node, which rolls back without an error when it first prepares
+// contestedQuery. tests/system/clusters has the real conflicts.
+type simulatedGalera struct {
+	driver.Connector
+
+	rolledBack atomic.Bool
+}
+
+const contestedQuery = "SELECT count(*) FROM orders WHERE event = ? /* contested */"
+
+type mysqlDriverConn interface {
+	driver.Conn
+	driver.ConnBeginTx
+	driver.ExecerContext
+	driver.QueryerContext
+}
+
+type simulatedGaleraConn struct {
+	mysqlDriverConn
+
+	node *simulatedGalera
+}
+
+func (g *simulatedGalera) Connect(ctx context.Context) (driver.Conn, error) {
+	conn, err := g.Connector.Connect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return simulatedGaleraConn{mysqlDriverConn: conn.(mysqlDriverConn), node: g}, nil
+}
+
+func (c simulatedGaleraConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
+	if query == contestedQuery && !c.node.rolledBack.Swap(true) {
+		if _, err := c.ExecContext(ctx, "ROLLBACK", nil); err != nil {
+			return nil, err
+		}
+	}
+	return c.Prepare(strings.Replace(query, "SELECT CASE\n", "SELECT CASE WHEN TRUE THEN 'galera'\n", 1))
+}
+
+func TestHiddenRollbackIsAConflict(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		dsn, observer := newOrdersDatabase(t)
+		if !strings.Contains(queryValue[string](t, observer, "SELECT VERSION()"), "MariaDB") {
+			t.Skip("only MariaDB's queries are checked")
+		}
+		connector, err := client.MySQLDriver{}.OpenConnector(dsn)
+		requireNoError(t, err)
+		pool := sql.OpenDB(&simulatedGalera{Connector: connector})
+		defer pool.Close()
+		db, err := gorm.Open(testdb.Of(t).PoolDialector(pool), &gorm.Config{Logger: logger.Discard})
+		requireNoError(t, err)
+		requireNoError(t, db.Use(newPlugin()))
+
+		var reads []error
+		handler := func(tx *gorm.DB) error {
+			first := writeOrder(tx)
+			read := tx.Raw(contestedQuery, "e").Scan(new(int)).Error
+			reads = append(reads, read)
+			return errors.Join(first, read, writeOrder(tx))
+		}
+		if err := enter(db, "e", handler); err != nil { // Some entry points retry by themselves.
+			requireNoError(t, enter(db, "e", handler))
+		}
+		if len(reads) != 2 || !idempotency.Transient(reads[0]) {
+			t.Errorf("the query returned %v, want a transient error and then none", reads)
+		}
+		assertOrderCount(t, observer, "e", 2)
+	}, testdb.MySQL)
+}
