@@ -169,8 +169,5 @@ func afterAll(op operation) func(*gorm.DB) {
 	return func(db *gorm.DB) {
 		releaseStatement(db)
 		recordExpiredStatement(db, op)
-		if op == opRow {
-			recordRows(db)
-		}
 	}
 }
