@@ -27,15 +27,8 @@ type simulatedGalera struct {
 
 const contestedQuery = "SELECT count(*) FROM orders WHERE event = ? /* contested */"
 
-type mysqlDriverConn interface {
-	driver.Conn
-	driver.ConnBeginTx
-	driver.ExecerContext
-	driver.QueryerContext
-}
-
 type simulatedGaleraConn struct {
-	mysqlDriverConn
+	contextualConn
 
 	node *simulatedGalera
 }
@@ -45,7 +38,7 @@ func (g *simulatedGalera) Connect(ctx context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return simulatedGaleraConn{mysqlDriverConn: conn.(mysqlDriverConn), node: g}, nil
+	return simulatedGaleraConn{contextualConn: conn.(contextualConn), node: g}, nil
 }
 
 func (c simulatedGaleraConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {

@@ -32,6 +32,17 @@ func IsDataChange(query string) bool {
 	return l.skipSetStatement(l.next()).is("INSERT", "UPDATE", "DELETE", "REPLACE")
 }
 
+// ReadsRowCount reports whether query calls a function that describes the connection's previous statement.
+func ReadsRowCount(query string) bool {
+	l := MySQL.lexer(query)
+	for t := l.next(); !t.endsStatement(); t = l.next() {
+		if t.is("FOUND_ROWS", "ROW_COUNT") && l.accept("(") {
+			return true
+		}
+	}
+	return false
+}
+
 // skipSetStatement skips MariaDB's prefix SET STATEMENT variable = value FOR, and returns the token after it. Without
 // that prefix, it returns first.
 func (l *lexer) skipSetStatement(first token) token {

@@ -1,6 +1,7 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -59,9 +60,9 @@ func (Dialect) GuardQuery(ctx context.Context, pool, tx gorm.ConnPool, query str
 	if sqltext.IsDataChange(query) || kindOf(pool) != preparingGalera {
 		return store.QueryTarget{Conn: tx}, nil
 	}
-	if _, isPlainTx := tx.(*sql.Tx); !isPlainTx {
-		// The application's own type may rewrite a query, so it must not be bypassed. The check follows the result instead.
-		return store.QueryTarget{Conn: tx, AfterResult: func() error { return checkTxOpen(ctx, tx) }}, nil
+	_, isPlainTx := tx.(*sql.Tx) // The application's own type may rewrite a query, so it must not be bypassed.
+	if !isPlainTx || sqltext.ReadsRowCount(query) {
+		return store.QueryTarget{Conn: tx, AfterResult: func() error { return checkAfterResult(ctx, tx) }}, nil
 	}
 	statement, err := tx.PrepareContext(ctx, query)
 	if err != nil {
@@ -87,6 +88,14 @@ func checkTxOpen(ctx context.Context, tx gorm.ConnPool) error {
 	return nil
 }
 
+// checkAfterResult is checkTxOpen without a SELECT, which would replace the query's FOUND_ROWS. It takes two round trips.
+func checkAfterResult(ctx context.Context, tx gorm.ConnPool) error {
+	if (Dialect{}).TxEnded(ctx, tx) {
+		return cmp.Or(ctx.Err(), errHiddenRollback)
+	}
+	return nil
+}
+
 // guarded keeps the library's own queries from hiding the rollback of e's transaction. With the plain driver, they are
 // not prepared in the first place.
 func guarded(e store.Executor) store.Executor {
@@ -104,35 +113,40 @@ func isUnsharedTx(conn gorm.ConnPool) bool {
 	return gormconn.InTransaction(conn) && sharedtx.SubtxOf(conn) == nil
 }
 
-// guardedInCallerTx is guarded for an operation without a claim, such as adding a message. Its process may never claim a
-// key, so it asks for the kind of server if it has to. It leaves e unchanged unless that has a Pool, and is in the
-// application's transaction.
+// guardedInCallerTx is guarded for an operation without a claim, such as adding a message. It leaves e unchanged unless that
+// has a Pool, and is in the application's transaction on Galera.
 func guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, error) {
 	if gormconn.CheckComparable(e.Pool) != nil || !isUnsharedTx(e.Conn) || mocked.Is(e.Pool) {
 		return e, nil
 	}
-	if kindOf(e.Pool) != unknownPool || hasPlainDriver(e.Pool) {
-		return guarded(e), nil
+	if kindOf(e.Pool) == unknownPool {
+		if err := inspectPool(ctx, e); err != nil {
+			return e, err
+		}
 	}
-	cluster, err := findGalera(ctx, e)
-	if err != nil && !(Dialect{}).IsFromServer(recognize(err)) {
-		// A mock behind the wrapper has rejected the query. If the connection has failed instead, so will the next statement.
+	if kindOf(e.Pool) != preparingGalera {
 		return e, nil
 	}
-	if err == nil {
-		err = recordPool(ctx, e, cluster)
-	}
-	return guarded(e), err
+	return guarded(e), nil
 }
 
-// findGalera returns store.Galera, or store.NoCluster for any other server.
-func findGalera(ctx context.Context, e store.Executor) (store.Cluster, error) {
-	const query = "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'"
-	found, err := store.ScanRows(ctx, e.Conn, func(*sql.Rows) error { return nil }, query)
-	if found == 0 {
-		return store.NoCluster, err
+// inspectPool takes the place of the schema check in a process that has not claimed a key, and may never do so.
+func inspectPool(ctx context.Context, e store.Executor) error {
+	var value string
+	scan := func(rows *sql.Rows) error { return rows.Scan(new(string), &value) }
+	_, err := store.ScanRows(ctx, e.Conn, scan, "SHOW VARIABLES LIKE 'wsrep_on'")
+	err = recognize(err)
+	mayHaveEndedTx := Dialect{}.IsTransient(err) || Dialect{}.IsInterrupted(err)
+	switch {
+	case mayHaveEndedTx:
+		return err
+	case err != nil:
+		return nil //nolint:nilerr // A proxy, or a mock behind a wrapper, has rejected the query. The operation works without it.
+	case value == "ON":
+		return recordPool(ctx, e, store.Galera)
+	default:
+		return recordPool(ctx, e, store.NoCluster)
 	}
-	return store.Galera, err
 }
 
 // recordPool adds the pool of e to poolKinds. It sends nothing unless cluster is Galera. e must not inline arguments.

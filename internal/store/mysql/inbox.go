@@ -98,13 +98,9 @@ func (i inbox) addArgs(ctx context.Context, e store.Executor, message store.NewM
 	if message.OrderingKey == "" {
 		return args, nil
 	}
-	e, err := guardedInCallerTx(ctx, e)
-	if err != nil {
-		return nil, err
-	}
 	var position int64
 	query, queryArgs := NextPositionQuery(i.Name, message)
-	err = e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&position) }, query, queryArgs...)
+	err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&position) }, query, queryArgs...)
 	return append(args, position), err
 }
 
@@ -157,7 +153,11 @@ func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.Ne
 }
 
 func (i inbox) addInTx(ctx context.Context, e store.Executor, message store.NewMessage) error {
-	args, err := i.addArgs(ctx, e, message)
+	reader, err := guardedInCallerTx(ctx, e) // Even without a query, UnguardedWarning needs to know the pool.
+	if err != nil {
+		return err
+	}
+	args, err := i.addArgs(ctx, reader, message)
 	if err != nil {
 		return err
 	}

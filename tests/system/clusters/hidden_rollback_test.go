@@ -376,6 +376,24 @@ func testCheckedStatementsAreClosed(t *testing.T, c cluster) {
 	}
 }
 
+func testChecksKeepRowCounts(t *testing.T, c cluster) {
+	const page = "SELECT SQL_CALC_FOUND_ROWS seq FROM seq_1_to_100 LIMIT ?"
+	dsn := dsnOf(c.open(t)[0])
+	for name, open := range poolTypes {
+		var total, pages, changed int
+		requireNoError(t, viaDo(new(wire).connect(t, dsn, open), name, "", func(tx *gorm.DB) error {
+			return errors.Join(
+				drain(tx, page, 5), tx.Raw("SELECT FOUND_ROWS()").Scan(&total).Error,
+				drain(tx, page, 5), tx.Raw("SELECT found_rows() DIV ?", 5).Scan(&pages).Error,
+				increment(tx), tx.Raw("SELECT ROW_COUNT() + ?", 0).Scan(&changed).Error,
+			)
+		}).err)
+		if total != 100 || pages != 20 || changed != 1 {
+			t.Errorf("%s: got %d rows, %d pages and %d changes, want 100, 20 and 1", name, total, pages, changed)
+		}
+	}
+}
+
 // galeraWarnings is a logger that counts the warnings about prepared queries.
 type galeraWarnings struct {
 	logger.Interface
@@ -383,8 +401,8 @@ type galeraWarnings struct {
 	count atomic.Int32
 }
 
-func (l *galeraWarnings) Warn(_ context.Context, format string, args ...any) {
-	if strings.Contains(fmt.Sprintf(format, args...), "interpolateParams=true") {
+func (l *galeraWarnings) Warn(_ context.Context, message string, args ...any) {
+	if strings.Contains(fmt.Sprintf(message, args...), "interpolateParams=true") {
 		l.count.Add(1)
 	}
 }
@@ -410,12 +428,15 @@ func testCallerIsWarnedOnce(t *testing.T, c cluster) {
 		for name, call := range calls {
 			t.Run(setup+"/"+name, func(t *testing.T) {
 				warnings := &galeraWarnings{Interface: logger.Discard}
-				db := new(wire).connect(t, dsnOf(node)+test.parameters, plainPool)
-				db = db.Session(&gorm.Session{Logger: warnings, PrepareStmt: test.prepareStmt})
-				requireNoError(t, viaDo(db, setup+name, "", func(tx *gorm.DB) error { return call(tx, "nested") }).err)
+				connect := func() *gorm.DB {
+					db := new(wire).connect(t, dsnOf(node)+test.parameters, plainPool)
+					return db.Session(&gorm.Session{Logger: warnings, PrepareStmt: test.prepareStmt})
+				}
+				requireNoError(t, viaDo(connect(), setup+name, "", func(tx *gorm.DB) error { return call(tx, "nested") }).err)
 				if got := warnings.count.Load(); got != 0 {
 					t.Fatalf("got %d warnings without a transaction of the caller, want 0", got)
 				}
+				db := connect() // A producer never claims a key.
 				for range 2 {
 					requireNoError(t, db.Transaction(func(caller *gorm.DB) error { return call(caller, "joined") }))
 				}

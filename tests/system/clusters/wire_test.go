@@ -108,7 +108,7 @@ func (c *wireConn) Write(packet []byte) (int, error) {
 		return c.Conn.Write(packet)
 	}
 	statement := string(packet[headerSize+1:])
-	if strings.Contains(statement, "@@in_transaction") {
+	if strings.Contains(statement, "@@in_transaction") || statement == "SAVEPOINT idempotency_alive" {
 		c.wire.checks.Add(1)
 	}
 	if hook := c.wire.onPrepare.Load(); hook != nil && packet[headerSize] == commandPrepare {
