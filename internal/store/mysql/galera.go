@@ -46,12 +46,14 @@ var (
 )
 
 func kindOf(pool gorm.ConnPool) poolKind {
-	if gormconn.CheckComparable(pool) != nil {
+	if !isComparable(pool) {
 		return unknownPool
 	}
 	kind, _ := poolKinds.Load(pool)
 	return kind
 }
+
+func isComparable(pool gorm.ConnPool) bool { return gormconn.CheckComparable(pool) == nil }
 
 var _ store.QueryGuard = Dialect{}
 
@@ -116,7 +118,7 @@ func isUnsharedTx(conn gorm.ConnPool) bool {
 // guardedInCallerTx is guarded for an operation without a claim, such as adding a message. It leaves e unchanged unless that
 // has a Pool, and is in the application's transaction on Galera.
 func guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, error) {
-	if gormconn.CheckComparable(e.Pool) != nil || !isUnsharedTx(e.Conn) || mocked.Is(e.Pool) {
+	if !isComparable(e.Pool) || !isUnsharedTx(e.Conn) || mocked.Is(e.Pool) {
 		return e, nil
 	}
 	if kindOf(e.Pool) == unknownPool {
