@@ -144,11 +144,18 @@ func inspectPool(ctx context.Context, e store.Executor) error {
 		return err
 	case err != nil:
 		return nil //nolint:nilerr // A proxy, or a mock behind a wrapper, has rejected the query. The operation works without it.
-	case value == "ON":
-		return recordPool(ctx, e, store.Galera)
-	default:
+	case value != "ON":
 		return recordPool(ctx, e, store.NoCluster)
 	}
+
+	err = checkTxOpen(ctx, e.Conn)
+	if errors.Is(err, errHiddenRollback) {
+		return nil // The library has prepared nothing yet. DDL may have committed the transaction, as in a migration tool.
+	}
+	if err != nil {
+		return err
+	}
+	return recordPool(ctx, e, store.Galera)
 }
 
 // recordPool adds the pool of e to poolKinds. It sends nothing unless cluster is Galera. e must not inline arguments.

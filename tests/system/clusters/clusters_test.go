@@ -31,6 +31,7 @@ func TestGalera(t *testing.T) {
 	c.run(t, "queries are checked only where needed", testQueriesAreCheckedPerPool)
 	c.run(t, "checked statements are closed", testCheckedStatementsAreClosed)
 	c.run(t, "checked queries keep their row counts", testChecksKeepRowCounts)
+	c.run(t, "Add after an implicit commit", testAddAfterImplicitCommit)
 	c.run(t, "warning about the caller's queries", testCallerIsWarnedOnce)
 	c.run(t, "contested events", testContestedEvents)
 	c.run(t, "contested messages", testContestedMessages)

@@ -394,6 +394,20 @@ func testChecksKeepRowCounts(t *testing.T, c cluster) {
 	}
 }
 
+// Migration tools run their steps in a transaction, which DDL commits. That is not a conflict.
+func testAddAfterImplicitCommit(t *testing.T, c cluster) {
+	nodes := c.openWithInbox(t)
+	in, err := inbox.New(nodes[0], inbox.Config{})
+	requireNoError(t, err)
+	for name, open := range poolTypes {
+		requireNoError(t, new(wire).connect(t, dsnOf(nodes[0]), open).Transaction(func(tx *gorm.DB) error {
+			requireNoError(t, tx.Exec("ALTER TABLE orders COMMENT 'changed'").Error)
+			return in.Add(tx, inbox.Message{Source: source, ID: name, OrderingKey: "key"})
+		}))
+	}
+	assertOnAllNodes(t, nodes, "SELECT COUNT(*) FROM idempotency_keys_inbox", len(poolTypes))
+}
+
 // galeraWarnings is a logger that counts the warnings about prepared queries.
 type galeraWarnings struct {
 	logger.Interface

@@ -76,6 +76,13 @@ func testMigrationLease(t *testing.T, c cluster) {
 		assertOnAllNodes(t, nodes, countOrdering, 0)
 		assertOnAllNodes(t, nodes, countLeases, 0)
 	})
+	t.Run("sql_safe_updates without an index", func(t *testing.T) {
+		nodes := c.openWithoutOrdering(t)
+		requireNoError(t, nodes[0].Exec("ALTER TABLE "+inboxVersions+" DROP KEY version_id").Error)
+		migrate(t, new(wire).connect(t, dsnOf(nodes[0])+"&sql_safe_updates=1", plainPool))
+		assertOnAllNodes(t, nodes, countOrdering, 1)
+		assertOnAllNodes(t, nodes, countLeases, 0)
+	})
 	t.Run("role without UPDATE", func(t *testing.T) {
 		nodes := c.openWithoutOrdering(t)
 		requireNoError(t, nodes[0].Exec("CREATE USER migrator@localhost").Error)
