@@ -41,14 +41,10 @@ type size struct {
 	sweeps, sweepBatch int
 	// smallBacklog and largeBacklog are the numbers of messages in the inbox tables that are compared.
 	smallBacklog, largeBacklog int
-	// manySources is the number of sources in an inbox that has one for each tenant.
-	manySources int
 	// snapshotMessages is the number of messages that are processed under an open snapshot before the measurement.
 	snapshotMessages int
 	// reservationWait is the time after which the reservations of those messages would have expired.
 	reservationWait time.Duration
-	// burstMessages is the size of a backlog that the planner's statistics do not reflect.
-	burstMessages int
 	// longDelay is a round-trip time at which latency limits throughput before the CPU does.
 	longDelay time.Duration
 	// orderingKeys is the number of ordering keys that share a backlog.
@@ -71,10 +67,8 @@ var full = size{
 	smallBacklog: 10_000,
 	largeBacklog: 1_000_000,
 
-	manySources:      2000,
 	snapshotMessages: 30_000,
 	reservationWait:  90 * time.Second,
-	burstMessages:    50_000,
 	longDelay:        25 * time.Millisecond,
 
 	orderingKeys:  1000,

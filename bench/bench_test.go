@@ -40,9 +40,7 @@ var short = size{
 	smallBacklog: 20,
 	largeBacklog: 40,
 
-	manySources:      5,
 	snapshotMessages: 10,
-	burstMessages:    20,
 	longDelay:        time.Millisecond,
 
 	orderingKeys:  3,
@@ -90,10 +88,10 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	want := map[string]int{
 		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "throughput": 9, "round-trips": 7, "duplicates": 8,
 		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
-		"inbox": 4, "inbox-river": 6, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-poll": 16, "inbox-memory": 3,
-		"inbox-hanging": 4, "inbox-sources": 3, "inbox-snapshot": 2, "inbox-statistics": 3, "inbox-processes": 1, "inbox-drain-round-trips": 3,
+		"inbox": 4, "inbox-river": 6, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-memory": 3,
+		"inbox-snapshot": 2, "inbox-processes": 1, "inbox-drain-round-trips": 3,
 		"inbox-ordering": 4, "inbox-sequence": 4, "earlier-id": 9,
-		"concurrent-duplicates": 1, "queue": 1, "allocations": 1, "storage": 4,
+		"queue": 1, "allocations": 1, "storage": 4,
 	}
 	if err != nil || !maps.Equal(rows, want) {
 		t.Fatalf("the tables have %v rows, want %v; %v", rows, want, err)
@@ -131,8 +129,7 @@ func assertPlausible(t *testing.T, measured *table) {
 			plausible := value.Median > 0 && !math.IsInf(value.Median, 0)
 			// A short window may pass without an event, and then the ratio has no value.
 			idleWindow := measured.Name == "throughput" && (value.Median == 0 || r.Values[0].Median == 0)
-			idleOutage := measured.Name == "inbox-hanging" && value.Median == 0
-			if !plausible && !mayBeEmpty && !idleWindow && !idleOutage {
+			if !plausible && !mayBeEmpty && !idleWindow {
 				t.Errorf("%s, %s, %s: %v", measured.Name, r.Name, column, value)
 			}
 		}
@@ -279,7 +276,6 @@ func TestInvalidCommandsAreRejected(t *testing.T) {
 		"scale":                     "-data",
 		"load":                      "-data",
 		"-data dir -keys 100 scale": "at least",
-		"-update at-once":           "without -update",
 		"-update queue":             "without -update",
 		"-update -db postgres":      "whole tables",
 		"-update -scenario quiet":   "whole tables",

@@ -88,11 +88,7 @@ func (c *command) requireData() error {
 
 // selectBenchmarks selects the named benchmarks. Without names, it selects all that the flags allow.
 func (c *command) selectBenchmarks(named selection) error {
-	for i, name := range named {
-		if name == "at-once" { // bench/against passes the same name to commits from before the rename.
-			name = "concurrent-duplicates"
-			named[i] = name
-		}
+	for _, name := range named {
 		if !slices.Contains(names(), name) {
 			return fmt.Errorf("unknown benchmark %q: choose from %s", name, strings.Join(names(), ", "))
 		}

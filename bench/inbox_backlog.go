@@ -14,79 +14,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 )
 
-// backlogState is the state of every message in a backlog.
-type backlogState struct {
-	// runAt is the SQL for the column run_at, in which "template" is a message that was just added.
-	runAt string
-	// polls measures a poll in each of the rows that this state is used for.
-	polls []backlogPoll
-}
-
-type backlogPoll struct {
-	name string
-	// milliseconds runs one poll.
-	milliseconds func(*backlog) (float64, error)
-}
-
-var (
-	dueNow = backlogState{runAt: "template.run_at", polls: []backlogPoll{
-		{name: "pending", milliseconds: (*backlog).reachFirstHandler},
-		{name: "no handler", milliseconds: func(l *backlog) (float64, error) { return l.findNothing("other") }},
-	}}
-	delayed = backlogState{runAt: "'2100-01-01 00:00:00'", polls: []backlogPoll{
-		{name: "delayed", milliseconds: func(l *backlog) (float64, error) { return l.findNothing(source) }},
-	}}
-	dead = backlogState{runAt: "NULL", polls: []backlogPoll{
-		{name: "dead", milliseconds: func(l *backlog) (float64, error) { return l.findNothing(source) }},
-	}}
-)
-
-// inboxPoll compares the time of a poll on a small and on a large inbox table.
-func (b *bench) inboxPoll() (*table, error) {
-	t := &table{Title: "Time of a poll", Columns: []string{
-		thousands(b.smallBacklog) + " messages, ms",
-		thousands(b.largeBacklog) + " ÷ " + thousands(b.smallBacklog),
-	}}
-	return t, b.forEachFixture([]condition{local}, func(s *fixture) error {
-		for i, state := range []backlogState{dueNow, delayed, dead} {
-			small, err := loadBacklog(s, fmt.Sprint("small", i), b.smallBacklog, payload, state)
-			if err != nil {
-				return err
-			}
-			large, err := loadBacklog(s, fmt.Sprint("large", i), b.largeBacklog, payload, state)
-			if err != nil {
-				return err
-			}
-			for _, poll := range state.polls {
-				took, err := b.compare(b.meanPoll(small, poll), b.meanPoll(large, poll))
-				if err != nil {
-					return fmt.Errorf("%s: %w", poll.name, err)
-				}
-				t.add(s.product.name+", "+poll.name, spreadOf(took[0]), ratio(took[1], took[0]))
-			}
-			if err := errors.Join(small.drop(), large.drop()); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-}
-
-func (s size) meanPoll(l *backlog, poll backlogPoll) variant {
-	polls := max(1, s.deliveries/40)
-	return func() (float64, error) {
-		var total float64
-		for range polls {
-			took, err := poll.milliseconds(l)
-			if err != nil {
-				return 0, err
-			}
-			total += took
-		}
-		return total / float64(polls), nil
-	}
-}
-
 // inboxMemory measures how much the live heap grows while the workers process a backlog.
 func (b *bench) inboxMemory() (*table, error) {
 	t := &table{Title: fmt.Sprintf("Memory of %d workers", inboxWorkers), Columns: []string{"peak live heap, MB"}}
@@ -100,7 +27,7 @@ func (b *bench) inboxMemory() (*table, error) {
 			{messages: b.largeBacklog, size: "100 bytes", bytes: 100},
 			{messages: b.smallBacklog, size: "1 MiB", bytes: 1 << 20},
 		} {
-			l, err := loadBacklog(s, fmt.Sprint("keys", i), row.messages, make([]byte, row.bytes), dueNow)
+			l, err := loadBacklog(s, fmt.Sprint("keys", i), row.messages, make([]byte, row.bytes))
 			if err != nil {
 				return err
 			}
@@ -122,7 +49,7 @@ type backlog struct {
 
 // loadBacklog adds one message, and copies its row with SQL. It does not update the planner's statistics, which are
 // also outdated after a sudden backlog. The limit is a million messages.
-func loadBacklog(s *fixture, keysTable string, messages int, body []byte, state backlogState) (*backlog, error) {
+func loadBacklog(s *fixture, keysTable string, messages int, body []byte) (*backlog, error) {
 	db, err := s.connectInbox(idempotency.Config{Table: keysTable})
 	if err != nil {
 		return nil, err
@@ -138,8 +65,8 @@ func loadBacklog(s *fixture, keysTable string, messages int, body []byte, state 
 	const copied = "source, body_hash, running, attempts, pauses, received_at, safe_until, last_error, header, body"
 	copies := db.Exec(fmt.Sprintf(`INSERT INTO %[1]s (event_id, run_at, failed_at, %[2]s)
 		WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers WHERE n < 999)
-		SELECT 1000000 + high.n * 1000 + low.n, %[3]s, template.received_at, %[2]s FROM %[1]s AS template, numbers AS high, numbers AS low
-		WHERE high.n * 1000 < %[4]d AND high.n * 1000 + low.n < %[4]d ORDER BY 1`, l.table, copied, state.runAt, messages))
+		SELECT 1000000 + high.n * 1000 + low.n, template.run_at, template.received_at, %[2]s FROM %[1]s AS template, numbers AS high, numbers AS low
+		WHERE high.n * 1000 < %[3]d AND high.n * 1000 + low.n < %[3]d ORDER BY 1`, l.table, copied, messages))
 	if copies.Error != nil {
 		return nil, copies.Error
 	}
@@ -151,49 +78,6 @@ func loadBacklog(s *fixture, keysTable string, messages int, body []byte, state 
 
 // drop keeps the server's background work on the table from slowing down later measurements.
 func (l *backlog) drop() error { return l.db.Exec("DROP TABLE " + l.table).Error }
-
-// findNothing measures a RunOnce whose only handler has no message that is due.
-func (l *backlog) findNothing(handled string) (float64, error) {
-	in, err := inbox.New(l.db, inbox.Config{})
-	if err != nil {
-		return 0, err
-	}
-	var unexpected error
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	in.Handle(handled, func(*gorm.DB, inbox.Message) error {
-		unexpected = errors.New("a message was due")
-		cancel()
-		return nil
-	})
-	began := time.Now()
-	err = in.RunOnce(ctx)
-	return milliseconds(began), errors.Join(unexpected, err)
-}
-
-// reachFirstHandler measures a RunOnce until its first handler starts. That includes the reservation and the claim.
-func (l *backlog) reachFirstHandler() (took float64, err error) {
-	in, err := inbox.New(l.db, inbox.Config{})
-	if err != nil {
-		return 0, err
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	var began time.Time
-	in.Handle(source, func(*gorm.DB, inbox.Message) error {
-		took = milliseconds(began)
-		cancel()
-		return nil
-	})
-	began = time.Now()
-	if err := in.RunOnce(ctx); err != nil && !errors.Is(err, context.Canceled) {
-		return 0, err
-	}
-	if ctx.Err() == nil {
-		return 0, errors.New("no message was due")
-	}
-	return took, nil
-}
 
 // peakHeapGrowth samples the live heap in the handlers of the first messages, and returns its largest growth in bytes.
 func (l *backlog) peakHeapGrowth(messages int) (float64, error) {

@@ -8,47 +8,25 @@ import (
 	"time"
 
 	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency/inbox"
 )
 
 // bufferCase is a situation in which PostgreSQL's buffer accesses are counted.
 type bufferCase struct {
 	name string
-	// sources is the number of registered sources.
-	sources int
 	// measure creates the situation, and returns the buffers per message.
 	measure func(bufferMeter) (float64, error)
 }
 
-func (b *bench) inboxSources() (*table, error) {
-	many := thousands(b.manySources) + " sources"
-	return b.compareBuffers("Buffers with many sources",
-		bufferCase{name: many + ", one busy", sources: b.manySources, measure: bufferMeter.oneBusy},
-		bufferCase{name: many + ", all busy", sources: b.manySources, measure: bufferMeter.allBusy},
-	)
-}
-
+// inboxSnapshot compares the buffer accesses per message with and without a long transaction, each on a new database.
 func (b *bench) inboxSnapshot() (*table, error) {
-	name := "after " + thousands(b.snapshotMessages) + " messages under a snapshot"
-	return b.compareBuffers("Buffers during a long transaction", bufferCase{name: name, sources: 1, measure: bufferMeter.underSnapshot})
-}
-
-func (b *bench) inboxStatistics() (*table, error) {
-	return b.compareBuffers("Buffers with outdated statistics",
-		bufferCase{name: "first backlog", sources: 1, measure: bufferMeter.firstBacklog},
-		bufferCase{name: "later backlog", sources: 1, measure: bufferMeter.laterBacklog},
-	)
-}
-
-// compareBuffers measures a baseline and the cases, each on a new database.
-func (b *bench) compareBuffers(title string, cases ...bufferCase) (*table, error) {
-	t := &table{Title: title, Columns: []string{"buffers per message", "÷ baseline"}}
-	baseline := bufferCase{name: "baseline", sources: 1, measure: bufferMeter.oneBusy}
+	t := &table{Title: "Buffers during a long transaction", Columns: []string{"buffers per message", "÷ baseline"}}
 	var measured []float64
-	for _, c := range append([]bufferCase{baseline}, cases...) {
+	for _, c := range []bufferCase{
+		{name: "baseline", measure: bufferMeter.baseline},
+		{name: "after " + thousands(b.snapshotMessages) + " messages under a snapshot", measure: bufferMeter.underSnapshot},
+	} {
 		err := b.forEachPostgres([]condition{inboxLocal}, func(s *fixture) error {
-			m := bufferMeter{size: b.size, orders: &s.orderCounter, db: s.libraries[0].db, sources: sourceNames(c.sources)}
+			m := bufferMeter{size: b.size, orders: &s.orderCounter, db: s.libraries[0].db}
 			if err := errors.Join(s.migrateInbox(), m.disableAutovacuum()); err != nil {
 				return err
 			}
@@ -72,9 +50,8 @@ const inboxTable = "idempotency_keys_inbox"
 // bufferMeter sends every statement through one pool, whose connections keep their cached plans.
 type bufferMeter struct {
 	size
-	orders  *orderCounter
-	db      *gorm.DB
-	sources []string
+	orders *orderCounter
+	db     *gorm.DB
 }
 
 // disableAutovacuum keeps the server from refreshing statistics, and from adding its own buffer accesses.
@@ -85,19 +62,15 @@ func (m bufferMeter) disableAutovacuum() (err error) {
 	return err
 }
 
-func (m bufferMeter) oneBusy() (float64, error) { return m.analyzedBacklog(m.sources[:1]) }
-
-func (m bufferMeter) allBusy() (float64, error) { return m.analyzedBacklog(m.sources) }
-
-func (m bufferMeter) analyzedBacklog(busy []string) (float64, error) {
-	if err := m.addAndAnalyze(busy, max(m.smallBacklog, m.sampledMessages())); err != nil {
+func (m bufferMeter) baseline() (float64, error) {
+	if err := m.addAndAnalyze(max(m.smallBacklog, m.sampledMessages())); err != nil {
 		return 0, err
 	}
 	return m.sample()
 }
 
 func (m bufferMeter) underSnapshot() (float64, error) {
-	if err := m.addAndAnalyze(m.sources, m.snapshotMessages); err != nil {
+	if err := m.addAndAnalyze(m.snapshotMessages); err != nil {
 		return 0, err
 	}
 	snapshot := m.db.Begin(&sql.TxOptions{Isolation: sql.LevelRepeatableRead, ReadOnly: true})
@@ -105,73 +78,18 @@ func (m bufferMeter) underSnapshot() (float64, error) {
 	if err := snapshot.Exec(countOrders).Error; err != nil {
 		return 0, err
 	}
-	if err := m.orders.drain(m.db, m.sources, m.snapshotMessages); err != nil {
+	if err := m.orders.drain(m.db, m.snapshotMessages); err != nil {
 		return 0, err
 	}
 	time.Sleep(m.reservationWait) // A poll passes the dead index entry of a reservation only after its expiry time.
-	if err := addMessages(m.db, m.sources, m.sampledMessages()); err != nil {
+	if err := addMessages(m.db, m.sampledMessages()); err != nil {
 		return 0, err
 	}
 	return m.sample()
 }
 
-func (m bufferMeter) firstBacklog() (float64, error) {
-	if err := m.addAndAnalyze(m.sources, 1); err != nil {
-		return 0, err
-	}
-	if err := m.orders.drain(m.db, m.sources, 1); err != nil {
-		return 0, err
-	}
-	return m.burstAfterLightTraffic()
-}
-
-func (m bufferMeter) laterBacklog() (float64, error) {
-	if err := m.addAndAnalyze(m.sources, m.burstMessages); err != nil {
-		return 0, err
-	}
-	if err := errors.Join(m.db.Exec("DELETE FROM "+inboxTable).Error, m.db.Exec("VACUUM ANALYZE "+inboxTable).Error); err != nil {
-		return 0, err
-	}
-	return m.burstAfterLightTraffic()
-}
-
-func (m bufferMeter) burstAfterLightTraffic() (float64, error) {
-	if err := m.cachePlans(); err != nil {
-		return 0, err
-	}
-	if err := addMessages(m.db, m.sources, max(m.burstMessages, m.sampledMessages())); err != nil {
-		return 0, err
-	}
-	return m.sample()
-}
-
-// cachePlans processes messages in groups of one per worker, so that the table stays small and every connection is used.
-func (m bufferMeter) cachePlans() (err error) {
-	in, err := inbox.New(m.db, inbox.Config{})
-	if err != nil {
-		return err
-	}
-	var p progress
-	in.Handle(m.sources[0], p.handle)
-	stop := runInbox(context.Background(), in)
-	defer func() { err = errors.Join(err, stop()) }()
-	for group := range max(1, m.deliveries/8) {
-		for range processWorkers {
-			if err := in.Add(m.db, newMessage(m.sources[0])); err != nil {
-				return err
-			}
-		}
-		if err := p.require((group + 1) * processWorkers); err != nil {
-			return err
-		}
-	}
-	m.orders.placed += p.count()
-	time.Sleep(m.window) // Stopping during a poll would close its connection, and discard its plans.
-	return nil
-}
-
-func (m bufferMeter) addAndAnalyze(sources []string, messages int) error {
-	return errors.Join(addMessages(m.db, sources, messages), m.db.Exec("ANALYZE "+inboxTable).Error)
+func (m bufferMeter) addAndAnalyze(messages int) error {
+	return errors.Join(addMessages(m.db, messages), m.db.Exec("ANALYZE "+inboxTable).Error)
 }
 
 // sample processes the next messages of the backlog, and returns the buffers per message.
@@ -181,7 +99,7 @@ func (m bufferMeter) sample() (float64, error) {
 		return 0, err
 	}
 	placedBefore := m.orders.placed
-	if err := m.orders.drain(m.db, m.sources, m.sampledMessages()); err != nil {
+	if err := m.orders.drain(m.db, m.sampledMessages()); err != nil {
 		return 0, err
 	}
 	after, err := m.total()

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -56,32 +55,6 @@ func (b *bench) forEachSetting(settings []setting, measure func(*database, *clie
 		}
 	}
 	return d.check(d.pool.QueryRow(ctx, countOrders))
-}
-
-// concurrent measures how long 64 concurrent deliveries of one new event take to receive the response. The handler
-// takes 5 ms.
-func (b *bench) concurrent() (*table, error) {
-	const deliveries = 64
-	h := handler{work: 5 * time.Millisecond, response: defaultHandler.response}
-	t := &table{Title: "64 concurrent deliveries of one event", Columns: []string{
-		"pgx, ms", "library ÷ pgx", "pipelined ÷ pgx",
-	}}
-	return t, b.forEachSetting([]setting{{connections: 8}}, func(d *database, c *clients, s setting) error {
-		burst := func(deliver deliverFunc) variant {
-			return func() (float64, error) {
-				events := slices.Repeat(d.newEvents(1), deliveries)
-				began := time.Now()
-				_, err := meanLatency(deliveries, events, deliver)
-				return milliseconds(began), err
-			}
-		}
-		took, err := b.compare(burst(h.onPgx(c.pgx)), burst(h.library(c.gorm)), burst(h.library(c.pipelined)))
-		if err != nil {
-			return err
-		}
-		t.add(s.String(), spreadOf(took[0]), ratio(took[1], took[0]), ratio(took[2], took[0]))
-		return nil
-	})
 }
 
 // joined measures a handler's write that reaches the transaction only through the context, as in code that has no tx.

@@ -1,15 +1,11 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/json"
-	"errors"
-	"fmt"
 	"net/http"
-	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -44,9 +40,8 @@ func bare(db *gorm.DB) deliverFunc {
 	}
 }
 
-// handler specifies a handler's response, and how long it runs in addition to its write.
+// handler specifies a handler's response.
 type handler struct {
-	work     time.Duration
 	response json.RawMessage
 }
 
@@ -56,7 +51,6 @@ var defaultHandler = handler{response: json.RawMessage(`{"order_id":"o1","status
 func (h handler) library(db *gorm.DB) deliverFunc {
 	return func(event string) error {
 		_, err := idempotency.Do(db, source, event, payload, func(tx *gorm.DB) error {
-			time.Sleep(h.work)
 			if err := placeOrder(tx, event); err != nil {
 				return err
 			}
@@ -66,8 +60,8 @@ func (h handler) library(db *gorm.DB) deliverFunc {
 	}
 }
 
-// onPgx implements the same protocol on a separate, minimal table, using only pgx. The statements come from the article
-// on which the project is based.
+// onPgx processes a new event with a separate, minimal table, using only pgx. The statements come from the article on
+// which the project is based.
 func (h handler) onPgx(pool *pgxpool.Pool) deliverFunc {
 	return func(event string) error {
 		ctx := context.Background()
@@ -76,13 +70,9 @@ func (h handler) onPgx(pool *pgxpool.Pool) deliverFunc {
 			var won string
 			err := tx.QueryRow(ctx, `INSERT INTO webhook_idempotency (source, event_id, payload_digest) VALUES ($1, $2, $3)
 				ON CONFLICT (source, event_id) DO NOTHING RETURNING event_id`, source, event, digest[:]).Scan(&won)
-			if errors.Is(err, pgx.ErrNoRows) {
-				return replay(ctx, tx, event, digest[:])
-			}
 			if err != nil {
 				return err
 			}
-			time.Sleep(h.work)
 			var id int64
 			if err := tx.QueryRow(ctx, `INSERT INTO orders (event) VALUES ($1) RETURNING id`, event).Scan(&id); err != nil {
 				return err
@@ -92,15 +82,4 @@ func (h handler) onPgx(pool *pgxpool.Pool) deliverFunc {
 			return err
 		})
 	}
-}
-
-func replay(ctx context.Context, tx pgx.Tx, event string, digest []byte) error {
-	var known, body []byte
-	var status *int
-	err := tx.QueryRow(ctx, `SELECT payload_digest, response_status, response_body FROM webhook_idempotency
-		WHERE source = $1 AND event_id = $2`, source, event).Scan(&known, &status, &body)
-	if err == nil && (status == nil || !bytes.Equal(known, digest)) {
-		return fmt.Errorf("the event %s has no response for this payload", event)
-	}
-	return err
 }
