@@ -49,7 +49,7 @@ func TestIsRead(t *testing.T) {
 	}
 	for want, queries := range cases {
 		for _, query := range queries {
-			if got := IsRead(query); got != want {
+			if got := Standard.IsRead(query); got != want {
 				t.Errorf("IsRead(%q) = %t, want %t", query, got, want)
 			}
 		}
@@ -70,7 +70,7 @@ func TestIsSavepoint(t *testing.T) {
 	}
 	for want, queries := range cases {
 		for _, query := range queries {
-			if got := IsSavepoint(query); got != want {
+			if got := Standard.IsSavepoint(query); got != want {
 				t.Errorf("IsSavepoint(%q) = %t, want %t", query, got, want)
 			}
 		}
@@ -166,10 +166,10 @@ func TestLexerRunsInLinearTime(t *testing.T) {
 	} {
 		query := "SELECT " + strings.Repeat(unit, 1<<18/len(unit))
 		start := time.Now()
-		IsRead(query)
-		ChangesNothing(query + strings.Repeat(")", strings.Count(query, "(")))
+		Standard.IsRead(query)
+		Standard.ChangesNothing(query + strings.Repeat(")", strings.Count(query, "(")))
 		SearchPathChange(query, nil)
-		IsSavepoint(query)
+		Standard.IsSavepoint(query)
 		EndsTransaction(query)
 		WrittenTable(query)
 		if elapsed := time.Since(start); elapsed > 5*time.Second {
@@ -186,11 +186,11 @@ func FuzzText(f *testing.F) {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, query string) {
-		read := IsRead(query)
-		savepoint := IsSavepoint(query)
+		read := Standard.IsRead(query)
+		savepoint := Standard.IsSavepoint(query)
 		_, ends := EndsTransaction(query)
 		WrittenTable(query)
-		ChangesNothing(query)
+		Standard.ChangesNothing(query)
 		SearchPathChange(query, []any{"search_path"})
 
 		overlaps := (read && savepoint) || (read && ends) || (savepoint && ends)
@@ -208,16 +208,16 @@ func FuzzText(f *testing.F) {
 		}
 		// Well-formed text neither hides an adjacent statement nor changes its meaning next to one.
 		const separator = "\n;\n"
-		if IsRead(query+separator+"DELETE FROM t") || IsRead("DELETE FROM t"+separator+query) {
+		if Standard.IsRead(query+separator+"DELETE FROM t") || Standard.IsRead("DELETE FROM t"+separator+query) {
 			t.Errorf("%q hides a DELETE", query)
 		}
 		if _, ok := EndsTransaction(query + separator + "COMMIT"); !ok {
 			t.Errorf("%q hides a COMMIT", query)
 		}
-		if got := IsRead("SELECT 1" + separator + query + separator + "SELECT 1"); got != read {
+		if got := Standard.IsRead("SELECT 1" + separator + query + separator + "SELECT 1"); got != read {
 			t.Errorf("IsRead(%q between two reads) = %t, want %t", query, got, read)
 		}
-		if got := IsRead("/* ' */ " + query + separator + " -- '"); got != read {
+		if got := Standard.IsRead("/* ' */ " + query + separator + " -- '"); got != read {
 			t.Errorf("IsRead(%q between comments) = %t, want %t", query, got, read)
 		}
 	})
@@ -228,7 +228,7 @@ func BenchmarkIsRead(b *testing.B) {
 	b.ReportAllocs()
 	b.SetBytes(int64(len(query)))
 	for b.Loop() {
-		if !IsRead(query) {
+		if !Standard.IsRead(query) {
 			b.Fatal("IsRead = false, want true")
 		}
 	}
@@ -247,11 +247,11 @@ func TestWritesTo(t *testing.T) {
 		"SELECT * FROM lib.keys FOR UPDATE":                                  false,
 		"TRUNCATE":                                                           false,
 	} {
-		if got := WritesTo(query, "lib", "keys"); got != want {
+		if got := Standard.WritesTo(query, "lib", "keys"); got != want {
 			t.Errorf("WritesTo(%q) = %t, want %t", query, got, want)
 		}
 	}
-	if !WritesTo("DELETE FROM any.keys", "", "keys") {
+	if !Standard.WritesTo("DELETE FROM any.keys", "", "keys") {
 		t.Error("WritesTo with an empty schema = false, want true for a table in any schema")
 	}
 }

@@ -31,17 +31,5 @@ func (s Syntax) lexer(query string) lexer {
 	return l
 }
 
-// IsRead is [Syntax.IsRead] for the standard syntax.
-func IsRead(query string) bool { return Standard.IsRead(query) }
-
-// IsSavepoint is [Syntax.IsSavepoint] for the standard syntax.
-func IsSavepoint(query string) bool { return Standard.IsSavepoint(query) }
-
 // ParseSavepoint is [Syntax.ParseSavepoint] for the standard syntax.
 func ParseSavepoint(query string) (verb, name string, ok bool) { return Standard.ParseSavepoint(query) }
-
-// ChangesNothing is [Syntax.ChangesNothing] for the standard syntax.
-func ChangesNothing(query string) bool { return Standard.ChangesNothing(query) }
-
-// WritesTo is [Syntax.WritesTo] for the standard syntax.
-func WritesTo(query, schema, table string) bool { return Standard.WritesTo(query, schema, table) }
