@@ -121,7 +121,7 @@ const recoveryOfAKey = `
 	await click('a.button', 'Retry last');
 	await click('main button', 'Retry');
 	await click('dd a', 'WWW');
-	await click('main a', 'View its pending');
+	await click('main a', 'View pending messages with exactly');
 	await click('header button', 'Filter');
 	await click('a.button', 'Cancel all');
 	await click('main button', 'Cancel');

@@ -56,6 +56,24 @@ func TestPagesLeadToTheMessagesOfAnOrderingKey(t *testing.T) {
 	})
 }
 
+func TestSearchLinksStateWhatTheySelect(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.block("issue-123", "issue-123/opened", "issue-123/closed")
+		i.block("issue-1234", "issue-1234/opened", "issue-1234/closed")
+		h := i.ui(allEnabled)
+		list := func(label string) string { return link(t, h, "/?id=issue-123", "<main>", label) }
+		checkPages(t, h, []pageCheck{
+			{target: list("View pending messages with exactly this ordering key"), want: []string{"issue-123/closed"}, notWant: []string{"issue-1234"}},
+			{target: list("View dead letters with exactly this ordering key"), want: []string{"issue-123/opened"}, notWant: []string{"issue-1234"}},
+			{target: list("View pending messages whose ID contains this text"), want: []string{"issue-123/closed", "issue-1234/closed"}},
+			{target: list("View dead letters whose ID contains this text"), want: []string{"issue-123/opened", "issue-1234/opened"}},
+			{target: "/?source=shopify", want: []string{">View pending messages<"}, notWant: []string{"contains this text"}},
+		})
+	})
+}
+
 func TestActionsKeepTheExactOrderingKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -65,8 +83,8 @@ func TestActionsKeepTheExactOrderingKey(t *testing.T) {
 		for key, shown := range map[string]string{"Order": "Order", " order": `" order"`, "order ": `"order "`, " ": `" "`, "<b>&id=#'": "<b>&id=#'"} {
 			i.block(key, "paid", "shipped")
 			search := "/?id=" + url.QueryEscape(key)
-			pending := link(t, h, search, "<main>", "View its pending messages")
-			dead := link(t, h, search, "<main>", "View its dead letters")
+			pending := link(t, h, search, "<main>", "View pending messages with exactly this ordering key")
+			dead := link(t, h, search, "<main>", "View dead letters with exactly this ordering key")
 			cancel := link(t, h, pending, "<main>", "Cancel all matching")
 			checkPages(t, h, []pageCheck{
 				{target: pending, want: []string{`name="ordering_key" value="` + html.EscapeString(key) + `"`}, notWant: []string{"<b>"}},
