@@ -14,9 +14,9 @@
 //	log.Println("duplicate:", result.Replayed)
 //
 // [DB.Idempotent] commits the key, the handler's writes and its response in one transaction. Duplicates skip the
-// handler and receive the stored response, byte for byte. [Do] is the function form, [DoValue] returns a typed value,
-// and [DoBatch] processes queue messages in batches. Package webhook has HTTP endpoints and middleware, and package
-// inbox retries failed events in the background.
+// handler, so they do not set order.ID, and receive the stored response, byte for byte. [Do] is the function form,
+// [DoValue] returns a typed value, and [DoBatch] processes queue messages in batches. Package webhook has HTTP endpoints
+// and middleware, and package inbox retries failed events in the background.
 //
 // The [manual] has a quick start and a guide to each task. Paths such as docs/handlers.md refer to its pages.
 //
@@ -34,7 +34,8 @@
 //  4. Keep external side effects out of the handler. Use the outbox in package inbox, or [OnCommit] for work that you
 //     can afford to lose in a crash.
 //
-// If a mutex protects rows, lock it with [Lock], as described in docs/existing-apps.md.
+// Wrapped writes commit later, and at READ COMMITTED. A status check therefore needs a conditional UPDATE, and a mutex
+// that protects rows needs [Lock]. Read docs/existing-apps.md before you wrap existing code.
 //
 // # Guarantee
 //

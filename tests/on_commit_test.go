@@ -152,3 +152,30 @@ func TestOnCommitIsRejectedAfterTheHandlerHasFailed(t *testing.T) {
 		p.assertSeen()
 	}, testdb.GoroutineFallback)
 }
+
+// announcedOrder publishes a job from its hook.
+type announcedOrder struct {
+	ID    uint
+	Event string
+
+	publisher *publisher
+}
+
+func (announcedOrder) TableName() string { return "orders" }
+
+func (o *announcedOrder) AfterCreate(tx *gorm.DB) error {
+	return idempotency.OnCommit(tx.Statement.Context, o.publisher.publish)
+}
+
+func TestOnCommitInAHookWaitsOnlyInsideAHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		p := &publisher{t: t, db: db}
+		create := func(db *gorm.DB) error { return db.Create(&announcedOrder{Event: "e", publisher: p}).Error }
+		requireNoError(t, create(db))
+		p.assertSeen(0)
+		requireNoError(t, viaDo(db, "e", create))
+		p.assertSeen(0, 2)
+	})
+}

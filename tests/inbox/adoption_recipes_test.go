@@ -21,6 +21,7 @@ func TestAdoptionRecipesMatchTheManual(t *testing.T) {
 	source, err := os.ReadFile("adoption_recipes_test.go")
 	requireNoError(t, err)
 	for heading, page := range map[string]string{
+		"What wrapping changes":    "existing-apps.md",
 		"Your old duplicate check": "existing-apps.md",
 		"Rejections in DoValue":    "reference/recipes.md",
 		"Importing old IDs":        "reference/recipes.md",
@@ -36,6 +37,12 @@ func TestAdoptionRecipesMatchTheManual(t *testing.T) {
 }
 
 // The rest of this file is a copy of the code in the manual.
+
+// finishPayment changes the status of a pending payment. Make the other writes, such as a credit, only if it returns true.
+func finishPayment(tx *gorm.DB, id, status string) (bool, error) {
+	update := tx.Model(&Payment{}).Where("id = ? AND status = ?", id, "pending").Update("status", status)
+	return update.RowsAffected == 1, update.Error
+}
 
 // recordEvent returns ErrSkip if any version of the application has processed the event.
 func recordEvent(tx *gorm.DB, id string) error {
