@@ -25,7 +25,8 @@ func MigrateInbox(t testing.TB, db *gorm.DB) {
 	}
 }
 
-// AnyID matches any message ID in [Expectations.Add] and [ExpectedHandler.Add]. Use it if the ID is random.
+// AnyID matches any message ID in [Expectations.Add] and [ExpectedHandler.Add]. Use it if the ID is random. A claim
+// needs its exact ID.
 const AnyID = ""
 
 // Add expects a call of Inbox.Add in package inbox, for a message with this source and ID, which may be [AnyID]. It also

@@ -40,9 +40,11 @@ func (m conciseMock) ExpectationsWereMet() error { return m.mismatches.unmet() }
 //
 // The mock accepts savepoints without an expectation, and the plugin's checks of the connection and its settings. A store
 // that joins the handler's transaction therefore needs only its own statements, without BEGIN and COMMIT. The mock does
-// not check that such a store commits, unless you expect its savepoint: mock.ExpectExec("SAVEPOINT").
+// not check that such a store commits, unless you expect its savepoint: mock.ExpectExec("SAVEPOINT"). A catch-all
+// pattern such as ".*" matches that savepoint too.
 //
-// For MySQL or SQLite, use [NewMockWith]. For other settings, create the mock with sqlmock.New and pass it to [Expect].
+// For MySQL or SQLite, use [NewMockWith]. If your application has its own settings, or calls db.Use itself, open its
+// handle on the *sql.DB of the returned one, as in the example.
 func NewMock(t testing.TB) (*gorm.DB, *Mock) {
 	t.Helper()
 	return NewMockWith(t, func(conn gorm.ConnPool) gorm.Dialector {
