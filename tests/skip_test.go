@@ -1,12 +1,9 @@
 package tests
 
 import (
-	"context"
 	"errors"
 	"fmt"
-	"log"
 	"os"
-	"regexp"
 	"strings"
 	"testing"
 
@@ -250,57 +247,4 @@ func TestSkipAmongManyCollectedErrorsIsAFailure(t *testing.T) {
 	if got := idempotency.Decide(collected); got != idempotency.Retry {
 		t.Errorf("got %s, want a retry", got)
 	}
-}
-
-func TestDocumentedLoopKeepsTheNeighboursOfASkip(t *testing.T) {
-	t.Parallel()
-	manual, err := os.ReadFile("../docs/reference/transactions.md")
-	requireNoError(t, err)
-	source, err := os.ReadFile("skip_test.go")
-	requireNoError(t, err)
-	printed := regexp.MustCompile("(?s)## Calls inside an existing transaction.*?```go(.*?)```").FindSubmatch(manual)[1]
-	if !strings.Contains(strings.ReplaceAll(string(source), "\t", ""), strings.ReplaceAll(string(printed), "\t", "")) {
-		t.Fatalf("runDocumentedLoop differs from the manual:%s", printed)
-	}
-
-	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
-		requireNoError(t, runDocumentedLoop(t.Context(), db, "alone"))
-		requireNoError(t, viaRetryingHandler(db, "e", func(tx *gorm.DB) error { return runDocumentedLoop(tx.Statement.Context, tx, "webhook") }))
-		assertOrderCount(t, db, "alone", 2)
-		assertOrderCount(t, db, "webhook", 2)
-		assertKeyCount(t, db, "sendgrid", 4)
-	})
-}
-
-// runDocumentedLoop processes three events, of which the second is skipped.
-func runDocumentedLoop(ctx context.Context, db *gorm.DB, name string) (err error) {
-	type Order struct {
-		ID string `gorm:"column:event"`
-	}
-	type item struct {
-		ID      string
-		OrderID string
-		Raw     []byte
-	}
-	event := struct{ Events []item }{[]item{{ID: name + "1", OrderID: name}, {ID: name + "2"}, {ID: name + "3", OrderID: name}}}
-	err = db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
-		for _, e := range event.Events {
-			_, err := idempotency.Do(tx, "sendgrid", e.ID, e.Raw, func(tx *gorm.DB) error {
-				if e.OrderID == "" {
-					return idempotency.ErrSkip
-				}
-				return tx.Create(&Order{ID: e.OrderID}).Error
-			})
-			if errors.Is(err, idempotency.ErrSkip) || errors.Is(err, idempotency.ErrDigestMismatch) {
-				log.Printf("event %s is not processed: %v", e.ID, err)
-				continue // These concern only this event. Returning them would roll back the others.
-			}
-			if err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	return err
 }

@@ -27,7 +27,8 @@ type Sender struct {
 	Source string
 
 	// ID returns the event's ID, which must be the same for each delivery. See [HeaderID] and [FieldID]. If the body is
-	// malformed, its error should wrap [ErrBody].
+	// malformed, its error should wrap [ErrBody]. For a request with several events and no ID of its own, return a hash of
+	// the body, never the first event's ID.
 	ID func(header http.Header, body []byte) (string, error)
 
 	// Verify returns an error unless the request comes from the provider. See [HMAC].

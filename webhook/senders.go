@@ -15,6 +15,9 @@ const day = 24 * time.Hour
 // Stripe returns the preset for Stripe webhooks. It verifies the Stripe-Signature header, which must be at most five
 // minutes old, and takes the event ID from the body. secrets are the endpoint's signing secrets.
 //
+// A thin event has a type such as "v1.payment_intent.succeeded", and no data.object: fetch its object from Stripe's API.
+// The thin and the snapshot form of one change have different IDs, so process only one of them.
+//
 // Two endpoints with different API versions both receive each event, with the same ID and different bodies. Give each
 // its own Source, and return [Skip] from the handler that should not process the event.
 func Stripe(secrets ...string) Sender {

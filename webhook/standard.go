@@ -13,7 +13,8 @@ import (
 // header.
 //
 // Pass each secret as the provider shows it, with or without its prefix whsec_ or v1,whsec_. Public keys, which have
-// the prefix whpk_, are not supported.
+// the prefix whpk_, are not supported. If the provider signs with the secret's own bytes, as Polar does, encode it in
+// base64 first.
 //
 // A request with the Webhook-Challenge header is not treated as an event. Its response is signed with the first secret,
 // so pass the new secret first during a rotation.
@@ -51,7 +52,7 @@ func standardKey(name, secret string) *standardwebhooks.Webhook {
 	}
 	key, err := standardwebhooks.NewWebhook(secret)
 	if err != nil {
-		panic(name + " is not valid base64: copy it exactly as the provider shows it")
+		panic(name + " is not valid base64: copy it exactly as the provider shows it, or encode it if the provider signs with its plain text, as Polar does")
 	}
 	return key
 }

@@ -5,8 +5,12 @@
 //
 //	endpoint := webhook.Handler(gormDB, webhook.Stripe(secret), func(tx *gorm.DB, event webhook.Event) error {
 //		var sent struct{ Type string }
-//		if err := event.Decode(&sent); err != nil || sent.Type != "payment_intent.succeeded" {
-//			return err // Stripe sends events of other types too
+//		if err := event.Decode(&sent); err != nil {
+//			return err
+//		}
+//		if sent.Type != "payment_intent.succeeded" {
+//			log.Printf("skipping event %q of type %q", event.ProviderID, sent.Type)
+//			return idempotency.ErrSkip // It is acknowledged without a key, so you can resend it.
 //		}
 //		var paid struct{ Data struct{ Object Payment } }
 //		if err := event.Decode(&paid); err != nil {

@@ -64,6 +64,13 @@ func TestGuideExtendsTheQuickStart(t *testing.T) {
 	q.start()
 	q.shell(printed(t, "docs/getting-started.md", "idempotency deliver"))
 	q.waitForRows(1, "payments")
+	// deliver fails, because a skipped event has no replays.
+	q.shell(`echo '{"id": "evt_thin", "type": "v1.payment_intent.succeeded"}' | idempotency deliver http://` + documentedAddress +
+		"/webhooks/stripe --sender stripe --body - --keep-id || true")
+	if log := q.log(); !strings.Contains(log, `"evt_thin" of type "v1.payment_intent.succeeded"`) {
+		t.Errorf("the log does not name the thin event:\n%s", log)
+	}
+	q.waitForRows(0, "idempotency_keys WHERE event_id = 'evt_thin'")
 	request := printed(t, "docs/http-middleware.md", "curl ")
 	q.shell(request)
 	if response := q.shell(request); !strings.Contains(response, "Idempotent-Replayed: true") {
@@ -118,6 +125,15 @@ func TestQuickStartWithGeneratedValues(t *testing.T) {
 		_ = in.Add(tx, inbox.Message{Source: "receipt", ID: rand.Text()})
 	`)
 	q.tests = insertBefore(t, q.tests, "claim.Responds", printed(t, "docs/testing.md", "gormtest.AnyID")+"// instead of ")
+	q.runTests()
+}
+
+func TestQuickStartOnItsOwnHandle(t *testing.T) {
+	t.Parallel()
+	q := newQuickStart(t)
+	q.tests = withImports(t, q.tests, "gorm.io/driver/postgres", "gorm.io/gorm")
+	q.tests = insertBefore(t, q.tests, "gormtest.NewMock(t)", "newTestDB(t) // instead of ")
+	q.tests += printed(t, "docs/testing.md", "func newTestDB")
 	q.runTests()
 }
 
@@ -190,10 +206,25 @@ func (q *quickStart) start() {
 	q.run("go", "build", "-ldflags=-s -w", "-o", binary, q.save("main.go", q.program))
 	requireNoError(q.t, listener.Close())
 
+	log, err := os.Create(filepath.Join(q.dir, "log"))
+	requireNoError(q.t, err)
+	defer log.Close()
 	server := q.command(binary)
+	server.Stderr = log
 	requireNoError(q.t, server.Start())
-	q.t.Cleanup(func() { _ = server.Wait() }) // The end of the test's context kills it.
+	q.t.Cleanup(func() {
+		_ = server.Wait() // The end of the test's context kills it.
+		q.t.Log(q.log())
+	})
 	waitForListener(q.t, q.address)
+}
+
+// log returns what the program has logged.
+func (q *quickStart) log() string {
+	q.t.Helper()
+	text, err := os.ReadFile(filepath.Join(q.dir, "log"))
+	requireNoError(q.t, err)
+	return string(text)
 }
 
 func (q *quickStart) runTests() {
