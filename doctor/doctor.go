@@ -18,7 +18,7 @@
 //
 // The checks see only what their own role may see. For long-holder, connect to the primary, as the application's role
 // or one with pg_read_all_stats. deleted-early detects only the loss of the oldest tenth of the table or more, and only
-// until the next ANALYZE.
+// until the next ANALYZE, which autovacuum usually runs within a minute. docs/operations.md has a lasting check.
 //
 // # Dependencies
 //

@@ -2,9 +2,14 @@ package main
 
 import (
 	"math"
+	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
 func TestParseDuration(t *testing.T) {
@@ -85,4 +90,38 @@ func TestFormatDurationRoundTrips(t *testing.T) {
 			t.Errorf("formatDuration(parseDuration(%q)) = %q, %v", text, got, err)
 		}
 	}
+}
+
+func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
+	t.Parallel()
+	manual, err := os.ReadFile("../../docs/operations.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	check := regexp.MustCompile(`(?m)^idempotency (list .*) \| grep -q (\w+)$`).FindStringSubmatch(string(manual))
+	if check == nil {
+		t.Fatal("docs/operations.md does not have the check")
+	}
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		for _, stage := range []struct {
+			name   string
+			change string
+			passes bool
+		}{
+			{"a key that is kept beyond the retention", expiringKeys(t, "stripe", 40, 90), false},
+			{"only recent keys", strings.ReplaceAll(expiringKeys(t, "stripe", 1, 30), "evt_", "new_"), false},
+			{"another source has old keys", expiringKeys(t, "shop", 10, 30), false},
+			{"keys from before the retry period", strings.ReplaceAll(expiringKeys(t, "stripe", 4, 30), "evt_", "old_"), true},
+			{"those keys are deleted", "DELETE FROM idempotency_keys WHERE event_id LIKE 'old%'", false},
+			{"statistics are updated", perDatabase(t, "ANALYZE", "ANALYZE TABLE", "ANALYZE") + " idempotency_keys", false},
+			{"the command fails", "DROP TABLE idempotency_keys", false},
+		} {
+			testsql.Exec(t, dsn, stage.change)
+			got := captureStreams(t, dsn, strings.Fields(check[1])...)
+			if passes := strings.Contains(got.stdout, check[2]); passes != stage.passes {
+				t.Errorf("%s: the check passes: %t, want %t: %+v", stage.name, passes, stage.passes, got)
+			}
+		}
+	})
 }
