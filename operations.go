@@ -98,7 +98,8 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 // describes it and what to run to fix it. It reads no keys, so it is suitable for a readiness probe.
 //
 // It also detects changes that could let an event be processed twice, such as a trigger or row-level security. On
-// PostgreSQL, it checks that a role that may insert keys may execute the functions that deliveries need.
+// PostgreSQL, it checks that a role that may insert keys may execute the functions that deliveries need. It passes there
+// for a role without privileges on the table: to detect that, also call [Lookup], and expect [ErrKeyNotFound].
 //
 // It accepts a table anywhere in the search path. If each tenant has a schema, use migrations.Validate with
 // WithSchemaPerTenant instead.

@@ -21,12 +21,17 @@ import (
 // openDB opens a PostgreSQL database and registers the plugin.
 func openDB(t *testing.T, dsn string) *gorm.DB {
 	t.Helper()
+	return openDBWith(t, dsn, idempotency.Config{})
+}
+
+func openDBWith(t *testing.T, dsn string, config idempotency.Config) *gorm.DB {
+	t.Helper()
 	db, err := gorm.Open(postgres.Open(dsn), &gorm.Config{Logger: logger.Discard})
 	requireNoError(t, err)
 	pool, err := db.DB()
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
-	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+	requireNoError(t, db.Use(idempotency.New(config)))
 	return db
 }
 

@@ -5,18 +5,27 @@ package docs
 import (
 	"crypto/rand"
 	"errors"
+	"fmt"
+	"net/http"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/migrations"
 )
+
+const createHandWrittenTable = `CREATE TABLE webhook_idempotency (source text NOT NULL, event_id text NOT NULL, payload_digest bytea NOT NULL,
+	response_status smallint, response_body jsonb, claimed_at timestamptz NOT NULL DEFAULT now(), completed_at timestamptz,
+	PRIMARY KEY (source, event_id))`
 
 // Each block runs in a transaction that is rolled back, because roles belong to the whole server. A block with parameters
 // is only prepared.
@@ -28,7 +37,7 @@ func TestDocsSQLRuns(t *testing.T) {
 	defer conn.Close(t.Context())
 	for _, block := range codeBlocks(t, "sql") {
 		_, err := conn.Exec(t.Context(), `BEGIN; CREATE TABLE payments (event_id text); CREATE TABLE keys_of_backup (LIKE idempotency_keys);
-			DO $$ BEGIN CREATE ROLE app_service; EXCEPTION WHEN duplicate_object THEN END $$`)
+			DO $$ BEGIN CREATE ROLE app_service; EXCEPTION WHEN duplicate_object THEN END $$;`+createHandWrittenTable)
 		requireNoError(t, err)
 		if regexp.MustCompile(`\$[1-9]`).MatchString(block.text) {
 			_, err = conn.Prepare(t.Context(), "", block.text)
@@ -71,6 +80,63 @@ func TestDocumentedPrivilegesSuffice(t *testing.T) {
 			t.Errorf("the %s privilege is not needed", privilege)
 		}
 		mustExec(t, admin, "GRANT "+privilege+" ON idempotency_keys TO "+role)
+	}
+}
+
+func TestHandWrittenTableReplaysAfterTheTakeover(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	const table = "webhook_idempotency"
+	db := openDBWith(t, gormtest.DSN(t), idempotency.Config{Table: table})
+	mustExec(t, db, "CREATE TABLE orders (event text NOT NULL);"+createHandWrittenTable)
+	mustExec(t, db, `INSERT INTO webhook_idempotency VALUES ('shop', 'old', sha256('payload'), 201, '{"order": "é"}', now(), now())`)
+
+	mustExec(t, db, printed(t, "docs/reference/recipes.md", "ALTER TABLE webhook_idempotency"))
+	pool, err := db.DB()
+	requireNoError(t, err)
+	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithTable(table)))
+	requireNoError(t, idempotency.CheckSchema(t.Context(), db))
+
+	var got []string
+	for _, id := range []string{"old", "new", "new"} {
+		result, err := idempotency.Do(db, "shop", id, []byte("payload"), placeOrder(id))
+		requireNoError(t, err)
+		got = append(got, fmt.Sprintf("%t %d %s", result.Replayed, result.Status, result.Body))
+	}
+	if want := []string{`true 201 {"order": "é"}`, `false 201 {"order":"new"}`, `true 201 {"order":"new"}`}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestQueryOfStoredResponsesSkipsOtherFormats(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	db := openDB(t, gormtest.DSN(t))
+	raw := func(contentType, body string) func(*gorm.DB) error {
+		return func(tx *gorm.DB) error {
+			return idempotency.RespondRaw(tx, http.StatusOK, http.Header{"Content-Type": {contentType}}, []byte(body))
+		}
+	}
+	for id, handler := range map[string]func(*gorm.DB) error{
+		"json": func(tx *gorm.DB) error {
+			return idempotency.Respond(tx, http.StatusOK, map[string]string{"order_id": "o1"})
+		},
+		"middleware":  raw("application/json; charset=utf-8", `{"order_id": "o1"}`),
+		"other order": raw("application/json", `{"order_id": "o2"}`),
+		"empty":       raw("application/json", ""),
+		"text":        raw("text/plain", "o1"),
+		"binary":      raw("image/png", "\x89\x00"),
+		"no header":   func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, http.StatusOK, nil, []byte("ok")) },
+		"no response": func(*gorm.DB) error { return nil },
+	} {
+		_, err := idempotency.Do(db, "shop", id, nil, handler)
+		requireNoError(t, err)
+	}
+	var found []string
+	query := strings.TrimRight(printed(t, "docs/reference/recipes.md", "'order_id'"), ";\n")
+	requireNoError(t, db.Raw("SELECT event_id FROM ("+query+") AS found ORDER BY 1").Scan(&found).Error)
+	if want := []string{"json", "middleware"}; !slices.Equal(found, want) {
+		t.Errorf("got %q, want %q", found, want)
 	}
 }
 
