@@ -65,8 +65,8 @@ func generateReference(t *testing.T) string {
 		line := "idempotency help " + topic.Name()
 		add(line, topic.Short, outputOf(t, line))
 	}
-	return "# CLI\n\nThis is the output of `--help`, without the shared flags `--dsn`, `--table` and `--help`.\n" +
-		"To regenerate the page, run `" + referenceCommand + "`.\n\n" + contents.String() + sections.String()
+	return "# CLI\n\nThis is the output of `--help`, without the shared flags `--dsn`, `--table` and `--help`.\n\n" +
+		contents.String() + sections.String()
 }
 
 // visibleCommands returns a command and its descendants, except hidden commands and help topics.
