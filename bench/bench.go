@@ -119,10 +119,10 @@ func (b *bench) run(benchmarks []benchmark, show func(*table) error) (err error)
 	return nil
 }
 
-// update is like run, and also writes each table to its page under root as soon as it is complete.
+// update is like run, and also writes each table's excerpt to its page under root as soon as it is complete.
 func (b *bench) update(root string, benchmarks []benchmark, show func(*table) error) error {
 	return b.run(benchmarks, func(t *table) error {
-		if err := errors.Join(show(t), updatePage(root, t.Name, t.String())); err != nil {
+		if err := errors.Join(show(t), updatePage(root, t.Name, t.excerpt().String())); err != nil {
 			return err
 		}
 		if t.Name == withResponse.id { // The documented setup is that of the main table.

@@ -104,6 +104,10 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 		}
 	}
 
+	for name := range omitted {
+		assertPageHasExcerpt(t, tables[name])
+	}
+
 	trips, err := page(marker("trips") + tables["round-trips"].String()).medians("trips")
 	if err != nil {
 		t.Fatal(err)

@@ -20,6 +20,7 @@ var (
 	withoutResponse = workload{id: "no-response", title: "New events, without a response", round: func(n size, s *fixture, a approach) (float64, error) {
 		return meanLatency(s.condition.connections, s.newEvents(n.perRound(s.condition)), a.withoutResponse)
 	}}
+	// The keys take most of a batch's time, because they have more columns and indexes than the handler's rows.
 	inBatches = workload{id: "batch", title: "Batches of 500 new events", round: func(n size, s *fixture, a approach) (float64, error) {
 		return meanBatchLatency(&s.orderCounter, n.batchesPerRound(), n.batchEvents, a)
 	}}

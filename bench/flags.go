@@ -51,7 +51,9 @@ func parseCommand(args []string) (command, error) {
 	flags.BoolVar(&c.update, "update", false,
 		"update the figures in docs/performance.md and bench/README.md;\nby default, run only the benchmarks on those pages")
 	flags.BoolVar(&c.lines, "lines", false, "print benchstat's input format instead of tables")
-	flags.StringVar(&c.cpuProfile, "cpuprofile", "", "write a CPU profile of this process to `file`")
+	flags.StringVar(&c.cpuProfile, "cpuprofile", "",
+		"write a CPU profile of the client to `file`; for throughput, select an approach with\n"+
+			"go tool pprof -tagfocus 'approach=^PostgreSQL$'")
 	flags.StringVar(&c.dataDir, "data", "", "store the scale benchmark's tables in `directory` for reuse")
 	flags.Func("keys",
 		"comma-separated `list` of table sizes for the scale benchmark\n(default 1000000,10000000,100000000)", c.setLargeTables)

@@ -24,7 +24,9 @@ func noKey(int) string { return "" }
 
 func oneKey(int) string { return "key" }
 
-// inboxOrdering compares backlogs that differ only in their ordering keys.
+// inboxOrdering compares backlogs that differ only in their ordering keys. On PostgreSQL and MySQL, a key adds one query
+// to Add, and three to an attempt. Postponing and resuming a message takes four more statements. For the third and later
+// messages of a backlog, it also takes a lookup and another update.
 func (b *bench) inboxOrdering() (*table, error) {
 	t := &table{Title: fmt.Sprintf("Messages per second with %s ordering keys", thousands(b.orderingKeys)), Columns: []string{
 		"workers, no keys, messages/s", "interleaved ÷ no keys", "consecutive ÷ no keys", "Add, keys ÷ no keys",

@@ -85,7 +85,8 @@ func newCluster(s *fixture) (*cluster, error) {
 	return c, nil
 }
 
-// reservationTracer counts the statements that try to reserve a message.
+// reservationTracer counts the statements that try to reserve a message, including those that lose it to another inbox.
+// Each worker reserves its own message before reading it, so that a payload that crashes its reader uses up its attempts.
 type reservationTracer struct{ sent atomic.Int64 }
 
 // TraceQueryStart implements pgx.QueryTracer, which covers both Exec and Query.

@@ -67,6 +67,42 @@ func TestUpdateRejectsAMissingOrRepeatedMarker(t *testing.T) {
 	assertDocuments(t, root, pages)
 }
 
+func TestUpdateOmitsRowsAndColumns(t *testing.T) {
+	root := writePages(t, committedPages(t))
+	measured := &table{Columns: []string{"Add", "workers"}}
+	measured.add("MariaDB", exactly(1), exactly(2))
+	measured.add("MySQL", exactly(3), exactly(4))
+	m := benchmark{name: "inbox-drain-round-trips", run: oneTable(func(*bench) (*table, error) { return measured, nil })}
+	if err := shortBench(t).update(root, []benchmark{m}, func(*table) error { return nil }); err != nil {
+		t.Fatal(err)
+	}
+	want := &table{Columns: []string{"workers"}}
+	want.add("MySQL", exactly(4))
+	if _, got, _, err := page(document(t, root, detailsFile)).cut(m.name); err != nil || got != want.String() {
+		t.Errorf("got\n%s\nwant\n%s\n%v", got, want, err)
+	}
+}
+
+// assertPageHasExcerpt checks that the documented table has no row or column that an update would omit.
+func assertPageHasExcerpt(t *testing.T, measured *table) {
+	t.Helper()
+	_, p, err := findPage(repositoryRoot, measured.Name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	rows, err := p.medians(measured.Name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := len(measured.excerpt().Columns)
+	for name, figures := range rows {
+		delete(figures, "") // A row's name may start with a number.
+		if omitted[measured.Name].MatchString(name) || len(figures) > want {
+			t.Errorf("%s: an update would omit all or part of the row %q", measured.Name, name)
+		}
+	}
+}
+
 func committedPages(t *testing.T) map[string]string {
 	t.Helper()
 	pages := make(map[string]string)

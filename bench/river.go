@@ -29,6 +29,7 @@ type riverJob struct {
 func (riverJob) Kind() string { return source }
 
 // riverQueue is River in its usual mode: it uses pgx, and completes jobs in batches after their workers have returned.
+// It is stopped after the last job, so it completes its last batch without waiting for a timer.
 type riverQueue struct {
 	// db runs the handlers' transactions, and pool runs River's own statements.
 	db      *gorm.DB
