@@ -109,10 +109,10 @@ func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 			change string
 			passes bool
 		}{
-			{"a key that is kept beyond the retention", expiringKeys(t, "stripe", 40, 90), false},
-			{"only recent keys", strings.ReplaceAll(expiringKeys(t, "stripe", 1, 30), "evt_", "new_"), false},
-			{"another source has old keys", expiringKeys(t, "shop", 10, 30), false},
-			{"keys from before the retry period", strings.ReplaceAll(expiringKeys(t, "stripe", 4, 30), "evt_", "old_"), true},
+			{"only recent keys", strings.ReplaceAll(expiringKeys(t, "stripe", 1, 2), "evt_", "new_"), false},
+			{"keys from before the retention was shortened", expiringKeys(t, "stripe", 20, 30), false},
+			{"keys of another source", expiringKeys(t, "shop", 3, 30), false},
+			{"keys from before the retry period", strings.ReplaceAll(expiringKeys(t, "stripe", 3, 30), "evt_", "old_"), true},
 			{"those keys are deleted", "DELETE FROM idempotency_keys WHERE event_id LIKE 'old%'", false},
 			{"statistics are updated", perDatabase(t, "ANALYZE", "ANALYZE TABLE", "ANALYZE") + " idempotency_keys", false},
 			{"the command fails", "DROP TABLE idempotency_keys", false},

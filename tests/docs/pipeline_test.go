@@ -43,6 +43,7 @@ func TestReadinessProbeFindsAMissingGrant(t *testing.T) {
 	admin := openDB(t, dsn)
 	role := newRole(t, admin)
 	db := openDBAs(t, dsn, role)
+	requireNoError(t, idempotency.CheckSchema(t.Context(), db))
 	if err := ready(t.Context(), db); err == nil || !strings.Contains(err.Error(), "permission denied") {
 		t.Errorf("without the grants: got %v, want a denied permission", err)
 	}
