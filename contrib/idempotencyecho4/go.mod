@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyecho4
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20261230131711-40b37674a68e
+	github.com/gorm-idempotency/idempotency v0.0.0-20261231071419-f63f0a88d98b
 	github.com/labstack/echo/v4 v4.16.0
 	gorm.io/gorm v1.26.1
 )

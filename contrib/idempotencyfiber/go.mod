@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.4.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20261230131711-40b37674a68e
+	github.com/gorm-idempotency/idempotency v0.0.0-20261231071419-f63f0a88d98b
 	gorm.io/gorm v1.26.1
 )
 
