@@ -161,7 +161,7 @@ type announcedOrder struct {
 	publisher *publisher
 }
 
-func (announcedOrder) TableName() string { return "orders" }
+func (*announcedOrder) TableName() string { return "orders" }
 
 func (o *announcedOrder) AfterCreate(tx *gorm.DB) error {
 	return idempotency.OnCommit(tx.Statement.Context, o.publisher.publish)

@@ -76,10 +76,10 @@ func TestRequestWithSeveralEventsProcessesEachOnce(t *testing.T) {
 		})
 
 		for _, body := range []string{
-			`[{"ID": "1", "OrderID": "a"}, {"OrderID": "b"}]`,
-			`[{"ID": "1", "OrderID": "a"}, {"OrderID": "b"}]`,
-			`[{"ID": "1", "OrderID": "a", "Redelivery": true}, {"OrderID": "b"}]`,
-			`[{"ID": "1", "OrderID": "a"}, {"OrderID": "b"}, {"ID": "3", "OrderID": "c"}, {"OrderID": "d"}]`,
+			`[{"id": "1", "order_id": "a"}, {"order_id": "b"}]`,
+			`[{"id": "1", "order_id": "a"}, {"order_id": "b"}]`,
+			`[{"id": "1", "order_id": "a", "redelivery": true}, {"order_id": "b"}]`,
+			`[{"id": "1", "order_id": "a"}, {"order_id": "b"}, {"id": "3", "order_id": "c"}, {"order_id": "d"}]`,
 		} {
 			response := httptest.NewRecorder()
 			endpoint.ServeHTTP(response, httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/", strings.NewReader(body)))
@@ -95,9 +95,9 @@ func TestRequestWithSeveralEventsProcessesEachOnce(t *testing.T) {
 
 // listedEvent is one of several events in a request.
 type listedEvent struct {
-	ID      string
-	OrderID string
-	Raw     []byte
+	ID      string `json:"id"`
+	OrderID string `json:"order_id"`
+	Raw     []byte `json:"-"`
 }
 
 func hashOfBody(_ http.Header, body []byte) (string, error) {
