@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.4.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20261231071419-f63f0a88d98b
+	github.com/gorm-idempotency/idempotency v0.0.0-20261231123856-142ed6caa762
 	gorm.io/gorm v1.26.1
 )
 

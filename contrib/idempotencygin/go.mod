@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gin-gonic/gin v1.9.1
-	github.com/gorm-idempotency/idempotency v0.0.0-20261231071419-f63f0a88d98b
+	github.com/gorm-idempotency/idempotency v0.0.0-20261231123856-142ed6caa762
 	gorm.io/gorm v1.26.1
 )
 
