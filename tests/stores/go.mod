@@ -1,5 +1,5 @@
 // What only the tests on MySQL, MariaDB and SQLite need. It is not published.
-// Keep GORM, its drivers and go-sqlmock at their newest versions: ".ci/run newest_gorm" tests the root module with them.
+// Keep GORM, its drivers and go-sqlmock at the newest approved versions: ".ci/run newest_gorm" tests the root module with them.
 module github.com/gorm-idempotency/idempotency/tests/stores
 
 go 1.26.0
