@@ -17,7 +17,7 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90 # A run with empty caches compiles the linter and every release.
+    timeout-minutes: 90 # A run with empty caches compiles the linter and the newest release.
 
     # .ci/run installs Debian packages, which needs root. The runner's own MySQL would conflict with MariaDB.
     container:
