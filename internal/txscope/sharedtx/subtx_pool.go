@@ -3,6 +3,8 @@ package sharedtx
 import (
 	"context"
 	"database/sql"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
 // DB returns a pool whose connections all lead to s. Each statement and each transaction on the pool is a separate child
@@ -32,8 +34,8 @@ func (s *Subtx) Release() {
 	s.acquired--
 }
 
-// DatabaseID calls the dialect's method in the transaction. That counts as no subtransaction's work.
-func (s *Subtx) DatabaseID(ctx context.Context) (string, error) {
+// Identify runs query in the transaction. That counts as no subtransaction's work.
+func (s *Subtx) Identify(ctx context.Context, query gormconn.IDQuery) (string, error) {
 	if s.Acquire() == nil {
 		return "", errEnded
 	}
@@ -42,7 +44,7 @@ func (s *Subtx) DatabaseID(ctx context.Context) (string, error) {
 		return "", err
 	}
 	defer s.t.unlock()
-	return s.t.Dialect.DatabaseID(ctx, s.t.Conn)
+	return query(ctx, s.t.Conn)
 }
 
 // drainIf makes Acquire fail if condition is true, and returns its result. condition runs with Transaction.mu held.

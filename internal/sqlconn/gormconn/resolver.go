@@ -1,0 +1,43 @@
+package gormconn
+
+import "gorm.io/gorm"
+
+// This file has what the library knows of gorm.io/plugin/dbresolver, which it does not import.
+
+// resolverName is the name of that plugin and of its callbacks, and the prefix of its settings.
+const resolverName = "gorm:db_resolver"
+
+// HasResolver reports whether dbresolver is registered on db.
+func HasResolver(db *gorm.DB) bool { return resolverOf(db) != nil }
+
+// resolverOf returns the callback with which dbresolver chooses the pool of a query, or nil.
+func resolverOf(db *gorm.DB) func(*gorm.DB) { return db.Callback().Query().Get(resolverName) }
+
+// ResolveSource marks db's statement as a write, and returns the pool that dbresolver then chooses for it. It returns nil
+// if the statement's table has no resolver. It requires HasResolver.
+func ResolveSource(db *gorm.DB) gorm.ConnPool {
+	db.Statement.Settings.Delete(resolverName + ":read")
+	db.Statement.Settings.Store(resolverName+":write", struct{}{})
+	original := db.Statement.ConnPool
+	db.Statement.ConnPool = nil // dbresolver keeps this if the table has no resolver.
+	resolverOf(db)(db)
+	source := db.Statement.ConnPool
+	db.Statement.ConnPool = original
+	return source
+}
+
+// IsResolverPool reports whether an unwrapped pool is one of dbresolver's sources or replicas.
+func IsResolverPool(db *gorm.DB, pool gorm.ConnPool) (found bool) {
+	type poolLister interface {
+		Call(each func(gorm.ConnPool) error) error
+	}
+	resolver, ok := db.Plugins[resolverName].(poolLister)
+	if !ok || CheckComparable(pool) != nil {
+		return false
+	}
+	_ = resolver.Call(func(listed gorm.ConnPool) error {
+		found = found || Unwrap(listed) == pool
+		return nil
+	})
+	return found
+}
