@@ -1,6 +1,10 @@
 package gormconn
 
-import "gorm.io/gorm"
+import (
+	"context"
+
+	"gorm.io/gorm"
+)
 
 // This file has what the library knows of gorm.io/plugin/dbresolver, which it does not import.
 
@@ -24,6 +28,14 @@ func ResolveSource(db *gorm.DB) gorm.ConnPool {
 	source := db.Statement.ConnPool
 	db.Statement.ConnPool = original
 	return source
+}
+
+// DefaultSource returns the unwrapped pool to which dbresolver sends the writes of tables without a resolver of their own,
+// or nil. If there are several, dbresolver's policy chooses one. It uses only the Config of db, and requires HasResolver.
+func DefaultSource(db *gorm.DB) gorm.ConnPool {
+	withoutTable := &gorm.DB{Config: db.Config}
+	withoutTable.Statement = &gorm.Statement{DB: withoutTable, Context: context.Background()}
+	return Unwrap(ResolveSource(withoutTable))
 }
 
 // IsResolverPool reports whether an unwrapped pool is one of dbresolver's sources or replicas.
