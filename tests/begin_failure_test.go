@@ -136,7 +136,9 @@ func TestDecidePausesWhenBeginFindsItsConnectionDropped(t *testing.T) {
 			joined := entryPoints["joined"]
 			assertDecision(t, joined(db, "e", mustNotRun(t)), idempotency.Pause)
 			onConnection := func(conn *gorm.DB) error { return joined(conn, "e", mustNotRun(t)) }
-			assertDecision(t, db.Connection(onConnection), idempotency.Pause)
+			// The plugin does not see this BEGIN, and pgx returns the same error as a JSON decoder.
+			want := perDatabase[idempotency.Decision]{postgres: idempotency.Retry, mysql: idempotency.Pause}
+			assertDecision(t, db.Connection(onConnection), want.of(t))
 		}
 	}, testdb.Server)
 }

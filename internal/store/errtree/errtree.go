@@ -48,6 +48,15 @@ func HasNetworkError(err error) bool {
 	return errors.As(err, &network) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, net.ErrClosed)
 }
 
+// HasBrokenStream reports whether a stream ended early, or an open connection failed for another reason than a deadline.
+func HasBrokenStream(err error) bool {
+	var network *net.OpError
+	if errors.As(err, &network) {
+		return network.Op != "dial" && !network.Timeout()
+	}
+	return errors.Is(err, io.ErrUnexpectedEOF)
+}
+
 // HasDialError reports whether a connection could not be opened, other than for an HTTP request.
 func HasDialError(err error) bool {
 	var network *net.OpError

@@ -120,7 +120,7 @@ func (d Dialect) IsUnavailable(err error) bool {
 		return d.IsTransient(err) || hasNumber(err, loginErrors...) ||
 			hasNumber(err, erDiskFull, erTableFull, erReadOnlyTransaction, erAccountLimit)
 	}
-	return store.IsBeginFailure(err) || errtree.HasDialError(err) || isInvalidConn(err)
+	return store.IsConnectionFailure(err) || errtree.HasDialError(err) || isInvalidConn(err)
 }
 
 // IsConflict reports whether the server rolled the transaction back in favour of a concurrent one: after a deadlock, or

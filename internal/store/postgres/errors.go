@@ -55,7 +55,7 @@ func (d Dialect) IsTransient(err error) bool {
 
 // IsUnavailable implements store.Dialect.
 func (Dialect) IsUnavailable(err error) bool {
-	if store.IsBeginFailure(err) || errtree.HasDialError(err) || errtree.Any(err, isConnectionFailure) {
+	if store.IsConnectionFailure(err) || errtree.HasDialError(err) || errtree.Any(err, isConnectionFailure) {
 		return true
 	}
 	return hasState(

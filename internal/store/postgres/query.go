@@ -47,7 +47,7 @@ func statementError(operation string, err error) error {
 	case isSchemaMismatch(err):
 		return store.OutdatedSchemaError(operation, err)
 	}
-	return fmt.Errorf("idempotency: %s: %w", operation, err)
+	return fmt.Errorf("idempotency: %s: %w", operation, store.MarkIfConnectionLost(err))
 }
 
 // forEachRow calls scan for each row of a query, without logging it. Queries of one row use it too, because GORM's

@@ -42,7 +42,7 @@ func (d Dialect) IsTransient(err error) bool { return d.IsLockTimeout(err) }
 
 // IsUnavailable implements store.Dialect.
 func (d Dialect) IsUnavailable(err error) bool {
-	return store.IsBeginFailure(err) || d.IsLockTimeout(err) || hasCode(err, codeReadOnly, codeFull)
+	return store.IsConnectionFailure(err) || d.IsLockTimeout(err) || hasCode(err, codeReadOnly, codeFull)
 }
 
 // IsLockTimeout implements store.ErrorClassifier.
