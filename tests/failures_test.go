@@ -308,3 +308,16 @@ func TestEventsOfABatchAreListedByTheirOwnIDs(t *testing.T) {
 		awaitListedFailures(t, db, "s bad 2: the card was declined", "s changed 1: event id reused with another payload")
 	})
 }
+
+func TestTransactionLeftOpenIsListedWithItsReason(t *testing.T) {
+	t.Parallel()
+	eachOf(t, []string{"Do", "DoBatch", "Handler", "EventID", "IdempotencyKey"}, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		err := enter(db, "e", func(tx *gorm.DB) error { return globalHandle(db, tx).Begin().Error })
+		requireFailure(t, err, store.ErrTxStillOpen)
+		eventually(t, "the failure is listed", func() bool { return len(listFailures(t, db)) > 0 })
+		if line := listFailures(t, db)[0]; !strings.Contains(line, "still open; commit it or roll it back") {
+			t.Errorf("got %q, want the open transaction as the reason", line)
+		}
+	})
+}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
@@ -59,7 +60,7 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 		scope.failed.add(failedStatement{
 			query:    statement.Query,
 			identity: identity(statement, scope.started),
-			err:      err,
+			err:      errtree.Unhide(err),
 			bytes:    sizeOf(statement),
 			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
 

@@ -25,6 +25,8 @@ func Any(err error, match func(error) bool) bool {
 // Wrapped returns the errors that err wraps directly. Some of them may be nil.
 func Wrapped(err error) []error {
 	switch wrapper := err.(type) { //nolint:errorlint // This function does the unwrapping.
+	case hidingError:
+		return []error{wrapper.error, wrapper.hidden}
 	case interface{ Unwrap() []error }:
 		return wrapper.Unwrap()
 	case interface{ WrappedErrors() []error }: // The Unwrap of hashicorp/go-multierror hides its elements.
@@ -34,6 +36,26 @@ func Wrapped(err error) []error {
 	}
 	return nil
 }
+
+// Hide returns an error that behaves as visible. [Any] and [Wrapped] also find hidden in it, but package errors does not.
+func Hide(hidden, visible error) error { return hidingError{error: visible, hidden: hidden} }
+
+// Unhide returns the first error that [Hide] has put into err, or err itself if there is none.
+func Unhide(err error) error {
+	var hiding hidingError
+	if errors.As(err, &hiding) {
+		return hiding.hidden
+	}
+	return err
+}
+
+type hidingError struct {
+	error
+
+	hidden error
+}
+
+func (e hidingError) Unwrap() error { return e.error }
 
 // HasSentinel reports whether err is or wraps the result of errors.New(text). It finds the errors that a package does
 // not export, or that belong to a package which the library does not import.

@@ -19,6 +19,7 @@ func TestGalera(t *testing.T) {
 	runWithManyWriters(t, c)
 	c.run(t, "call in a transaction loses a conflict", testJoinedCallLoses)
 	c.run(t, "call in a transaction after a conflict", testJoinedCallAfterConflict)
+	c.run(t, "retry loop inside a handler", testRetryLoopEnds)
 	c.run(t, "duplicates in transactions", testJoinedDuplicates)
 	c.run(t, "doctor", func(t *testing.T, c cluster) {
 		for _, db := range c.open(t) {

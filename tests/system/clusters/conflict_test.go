@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/go-sql-driver/mysql"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -221,6 +222,49 @@ func testWithBeforeOnLaggingNode(t *testing.T, c cluster) {
 		got := replyOf(idempotency.Do(nodes[1], source, event, nil, increment, before))
 		if want := (reply{author: "first", replayed: true}); got != want {
 			t.Errorf("got %v, want %v", got, want)
+		}
+	}
+}
+
+// Galera reports a conflict as a deadlock, which applications retry.
+func testRetryLoopEnds(t *testing.T, c cluster) {
+	const maxAttempts = 10 // GORM doubles the text of a handle's error in each attempt.
+	isDeadlock := func(err error) bool {
+		var fromServer *mysql.MySQLError
+		return errors.As(err, &fromServer) && fromServer.Number == 1213
+	}
+	nodes := c.openWithInbox(t)
+	for way, deliver := range deliveries() {
+		for _, handle := range []string{"tx", "store"} {
+			event := way + " with " + handle
+			var err error
+			overtake(t, func(pause func()) {
+				err = deliver(nodes[0], event, func(tx *gorm.DB) (err error) {
+					db := map[string]*gorm.DB{"tx": tx, "store": nodes[0]}[handle]
+					for range maxAttempts {
+						err = db.Transaction(writeAround(event, pauseAfter(readCounter, pause)))
+						if !isDeadlock(err) {
+							return err
+						}
+					}
+					t.Errorf("%s: the loop used all its attempts", event)
+					return err
+				})
+			}, func() {
+				catchUp(t, nodes[1])
+				requireNoError(t, increment(nodes[1]))
+				catchUp(t, nodes[0])
+			})
+			if retriesByItself := way == "DoBatch" || way == "Handler" || way == "inbox"; retriesByItself {
+				requireNoError(t, err)
+				assertOrders(t, nodes, event, "first", "second")
+				continue
+			}
+			assertTransient(t, err)
+			if !isDeadlock(err) {
+				t.Errorf("%s: got %v, want the deadlock", event, err)
+			}
+			assertOrders(t, nodes, event)
 		}
 	}
 }

@@ -1,0 +1,169 @@
+package tests
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// maxLoopAttempts is low, because GORM doubles the text of a handle's error in each attempt.
+const maxLoopAttempts = 10
+
+var deadlockCode = perDatabase[string]{postgres: "40P01", mysql: "1213"}
+
+// retryDeadlocks is an application's existing loop. It recognizes a deadlock by its code or its text.
+func retryDeadlocks(t *testing.T, attempt func() error) (err error) {
+	for range maxLoopAttempts {
+		err = attempt()
+		isDeadlock := driverErrorCode(err) == deadlockCode.of(t) || strings.Contains(strings.ToLower(fmt.Sprint(err)), "deadlock")
+		if !isDeadlock {
+			return err
+		}
+	}
+	t.Errorf("the loop used all %d attempts", maxLoopAttempts)
+	return err
+}
+
+func addToWallet(db *gorm.DB, id int) error {
+	return db.Model(&wallet{ID: id}).Update("balance", gorm.Expr("balance + 1")).Error
+}
+
+// deadlockOnce returns a function that adds to both wallets. Its first call loses a deadlock with a transaction on db.
+func deadlockOnce(t *testing.T, db *gorm.DB) func(*gorm.DB) error {
+	hasDeadlocked := false
+	return func(victim *gorm.DB) error {
+		if err := addToWallet(victim, 1); err != nil {
+			return err
+		}
+		if hasDeadlocked {
+			return addToWallet(victim, 2)
+		}
+		hasDeadlocked = true
+
+		// MySQL's victim is the transaction that has written less, and PostgreSQL's the one that first looks for a deadlock.
+		outside := db.WithContext(idempotency.WithoutScope(t.Context()))
+		rival := outside.Begin()
+		defer rival.Rollback()
+		assertNoError(t, errors.Join(rival.Create(make([]order, 100)).Error, addToWallet(rival, 2)))
+		isPostgres := testdb.Of(t).Has(testdb.PostgreSQL)
+		if isPostgres {
+			mustExec(t, rival, "SET LOCAL deadlock_timeout = '1h'")
+			mustExec(t, victim, "SET LOCAL deadlock_timeout = '1ms'")
+		}
+		session := sessionID(t, rival)
+		var blocked sync.WaitGroup
+		defer blocked.Wait()
+		blocked.Go(func() { _ = addToWallet(rival, 1) })
+		if isPostgres {
+			eventually(t, "the rival waits", func() bool {
+				return queryValue[bool](t, outside, "SELECT cardinality(pg_blocking_pids(?)) > 0", session)
+			})
+			defer killSession(t, outside, uint32(session)) // The victim may keep its first lock.
+		}
+		err := addToWallet(victim, 2)
+		requireDriverErrorCode(t, err, deadlockCode.of(t))
+		return err
+	}
+}
+
+// retryLoop is the body of a loop inside a handler.
+type retryLoop struct {
+	attempt func(tx, store *gorm.DB, transfer func(*gorm.DB) error) error
+
+	// hasSavepoint lets the retry succeed on PostgreSQL. On MySQL, a deadlock ends the whole transaction.
+	hasSavepoint bool
+}
+
+var retryLoops = map[string]retryLoop{
+	"store's transaction": {
+		attempt:      func(_, store *gorm.DB, transfer func(*gorm.DB) error) error { return store.Transaction(transfer) },
+		hasSavepoint: true,
+	},
+	"nested transaction": {
+		attempt:      func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return tx.Transaction(transfer) },
+		hasSavepoint: true,
+	},
+	"nested call": {
+		attempt:      func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return viaDo(tx, "inner", transfer) },
+		hasSavepoint: true,
+	},
+	"statements": {attempt: func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return transfer(tx) }},
+}
+
+func TestRetryLoopInsideAHandlerEnds(t *testing.T) {
+	t.Parallel()
+	eachOf(t, []string{"Do", "joined", "nested"}, func(t *testing.T, enter entryPoint) {
+		db := openWallets(t, dbOptions{})
+		for name, loop := range retryLoops {
+			t.Run(name, func(t *testing.T) {
+				mustExec(t, db, "UPDATE wallets SET balance = 0")
+				transfer := deadlockOnce(t, db)
+				handler := func(tx *gorm.DB) error {
+					return retryDeadlocks(t, func() error { return loop.attempt(tx, globalHandle(db, tx), transfer) })
+				}
+				err := enter(db, name, handler)
+				if canRecover := loop.hasSavepoint && testdb.Of(t).Has(testdb.PostgreSQL); !canRecover {
+					assertDeadlock(t, err)
+					err = enter(db, name, handler)
+				}
+				requireNoError(t, err)
+				assertBalance(t, db, 1, 1)
+				assertBalance(t, db, 2, 1)
+			})
+		}
+	}, testdb.Server)
+}
+
+func assertDeadlock(t *testing.T, err error) {
+	t.Helper()
+	if driverErrorCode(err) != deadlockCode.of(t) || !idempotency.Transient(err) {
+		t.Errorf("got %v, want a transient deadlock", err)
+	}
+	assertDecision(t, err, idempotency.Pause)
+}
+
+func TestEntryPointsRetryAfterARetryLoop(t *testing.T) {
+	t.Parallel()
+	viaBatch := func(db *gorm.DB, id string, handler func(*gorm.DB) error) error {
+		each := func(tx *gorm.DB, _ []idempotency.Event) error { return handler(tx) }
+		_, err := idempotency.DoBatch(db, "s", eventsOf(id), each, idempotency.WithWait(longTimeout))
+		return err
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		for name, enter := range map[string]entryPoint{"Handler": viaRetryingHandler, "DoBatch": viaBatch} {
+			transfer := deadlockOnce(t, db)
+			requireNoError(t, enter(db, name, func(tx *gorm.DB) error {
+				return retryDeadlocks(t, func() error { return globalHandle(db, tx).Transaction(transfer) })
+			}))
+		}
+		assertBalance(t, db, 1, 2)
+	}, testdb.Server)
+}
+
+// The loop's last error no longer looks like a deadlock, so the handler may take it for a problem with the event.
+func TestDeadlockIsReportedHoweverALoopGivesUp(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		for name, giveUp := range map[string]func(error) error{
+			"ignores":   func(error) error { return nil },
+			"quotes":    func(err error) error { return errors.New("transfer: " + err.Error()) },
+			"skips":     func(error) error { return idempotency.ErrSkip },
+			"Permanent": idempotency.Permanent,
+		} {
+			transfer := deadlockOnce(t, db)
+			assertDeadlock(t, viaDo(db, name, func(tx *gorm.DB) error {
+				return giveUp(retryDeadlocks(t, func() error { return transfer(globalHandle(db, tx)) }))
+			}))
+		}
+		assertBalance(t, db, 1, 0)
+	}, testdb.MySQL)
+}
