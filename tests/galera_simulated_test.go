@@ -18,14 +18,14 @@ import (
 )
 
 // simulatedGalera makes a single server look like a Galera node, which rolls back without an error when it first prepares
-// contestedQuery. tests/system/clusters has the real conflicts.
+// a contested statement. tests/system/clusters has the real conflicts.
 type simulatedGalera struct {
 	driver.Connector
 
 	rolledBack atomic.Bool
 }
 
-const contestedQuery = "SELECT count(*) FROM orders WHERE event = ? /* contested */"
+const contested = " /* contested */"
 
 type simulatedGaleraConn struct {
 	contextualConn
@@ -42,7 +42,7 @@ func (g *simulatedGalera) Connect(ctx context.Context) (driver.Conn, error) {
 }
 
 func (c simulatedGaleraConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
-	if query == contestedQuery && !c.node.rolledBack.Swap(true) {
+	if strings.HasSuffix(query, contested) && !c.node.rolledBack.Swap(true) {
 		if _, err := c.ExecContext(ctx, "ROLLBACK", nil); err != nil {
 			return nil, err
 		}
@@ -52,6 +52,21 @@ func (c simulatedGaleraConn) PrepareContext(ctx context.Context, query string) (
 
 func TestHiddenRollbackIsAConflict(t *testing.T) {
 	t.Parallel()
+	testHiddenRollback(t, 0, func(tx *gorm.DB) error {
+		return tx.Raw("SELECT count(*) FROM orders WHERE event = ?"+contested, "e").Scan(new(int)).Error
+	})
+}
+
+// MariaDB does this before 10.6.21, 10.11.11 and 11.4.5.
+func TestRollbackHiddenByAWriteIsAConflict(t *testing.T) {
+	t.Parallel()
+	testHiddenRollback(t, 1, func(tx *gorm.DB) error {
+		return tx.Exec("INSERT INTO orders (event) VALUES (?)"+contested, "e").Error
+	})
+}
+
+// testHiddenRollback sends a contested statement between two writes. inserted is the number of orders that it adds.
+func testHiddenRollback(t *testing.T, inserted int64, send func(tx *gorm.DB) error) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		dsn, observer := newOrdersDatabase(t)
 		if !strings.Contains(queryValue[string](t, observer, "SELECT VERSION()"), "MariaDB") {
@@ -65,19 +80,19 @@ func TestHiddenRollbackIsAConflict(t *testing.T) {
 		requireNoError(t, err)
 		requireNoError(t, db.Use(newPlugin()))
 
-		var reads []error
+		var results []error
 		handler := func(tx *gorm.DB) error {
 			first := writeOrder(tx)
-			read := tx.Raw(contestedQuery, "e").Scan(new(int)).Error
-			reads = append(reads, read)
-			return errors.Join(first, read, writeOrder(tx))
+			result := send(tx)
+			results = append(results, result)
+			return errors.Join(first, result, writeOrder(tx))
 		}
 		if err := enter(db, "e", handler); err != nil { // Some entry points retry by themselves.
 			requireNoError(t, enter(db, "e", handler))
 		}
-		if len(reads) != 2 || !idempotency.Transient(reads[0]) {
-			t.Errorf("the query returned %v, want a transient error and then none", reads)
+		if len(results) != 2 || !idempotency.Transient(results[0]) {
+			t.Errorf("the statement returned %v, want a transient error and then none", results)
 		}
-		assertOrderCount(t, observer, "e", 2)
+		assertOrderCount(t, observer, "e", 2+inserted)
 	}, testdb.MySQL)
 }

@@ -19,6 +19,7 @@ import (
 // Galera rolls a transaction back if it blocks a replicated write or a schema change, and reports that to its current or
 // next statement. But MariaDB responds to the preparation of a SELECT before it looks for such a conflict, and then drops
 // the error. The session continues without a transaction: each later write commits by itself, and COMMIT succeeds.
+// Before 10.6.21, 10.11.11 and 11.4.5, it does the same for a write (MDEV-35446).
 //
 // By default, the driver prepares every statement that has arguments. On Galera, this file prepares such a query instead,
 // and checks that the transaction is still open before it runs. A later check would miss a stored function that writes.
@@ -59,11 +60,14 @@ var _ store.QueryGuard = Dialect{}
 
 // GuardQuery implements store.QueryGuard.
 func (Dialect) GuardQuery(ctx context.Context, pool, tx gorm.ConnPool, query string) (store.QueryTarget, error) {
-	if sqltext.IsDataChange(query) || kindOf(pool) != preparingGalera {
+	if kindOf(pool) != preparingGalera {
 		return store.QueryTarget{Conn: tx}, nil
 	}
 	_, isPlainTx := tx.(*sql.Tx) // The application's own type may rewrite a query, so it must not be bypassed.
 	if !isPlainTx || sqltext.ReadsRowCount(query) {
+		if sqltext.IsDataChange(query) { // A check afterwards would come too late, and would replace its ROW_COUNT.
+			return store.QueryTarget{Conn: tx}, nil
+		}
 		return store.QueryTarget{Conn: tx, AfterResult: func() error { return checkAfterResult(ctx, tx) }}, nil
 	}
 	statement, err := tx.PrepareContext(ctx, query)

@@ -69,7 +69,6 @@ var wideSteps = map[string]wideStep{
 		}
 		return found.Error
 	},
-	// The library does not check a write, because the server reports its conflict.
 	"write": func(_, tx *gorm.DB, _ string) error {
 		return tx.Exec("UPDATE counters SET total = 0 WHERE id IN ?"+wide, slices.Repeat([]int{0}, 50000)).Error
 	},
@@ -324,7 +323,7 @@ func testQueriesAreCheckedPerPool(t *testing.T, c cluster) {
 		open             poolType
 		want             int32
 	}{
-		{name: "default DSN", dsn: galera, table: "counters", open: plainPool, want: 1},
+		{name: "default DSN", dsn: galera, table: "counters", open: plainPool, want: 3}, // one read and two writes
 		{name: "pool that rewrites queries", dsn: galera, table: "tenant_counters", open: poolTypes["custom pool"], want: 1},
 		{name: "interpolateParams", dsn: galera + "&interpolateParams=true", table: "counters", open: wrappedPool},
 		{name: "single server", dsn: singleServer(t), table: "counters", open: plainPool},
@@ -385,7 +384,7 @@ func testChecksKeepRowCounts(t *testing.T, c cluster) {
 			return errors.Join(
 				drain(tx, page, 5), tx.Raw("SELECT FOUND_ROWS()").Scan(&total).Error,
 				drain(tx, page, 5), tx.Raw("SELECT found_rows() DIV ?", 5).Scan(&pages).Error,
-				increment(tx), tx.Raw("SELECT ROW_COUNT() + ?", 0).Scan(&changed).Error,
+				tx.Exec("UPDATE counters SET total = total + ?", 1).Error, tx.Raw("SELECT ROW_COUNT() + ?", 0).Scan(&changed).Error,
 			)
 		}).err)
 		if total != 100 || pages != 20 || changed != 1 {
