@@ -13,7 +13,7 @@ import (
 
 // Deliver passes one event to the code under test, as a webhook provider would, and returns the response. Events are
 // numbered. The same number must always produce the same source, event ID and payload, and different numbers must
-// produce events that differ only in their IDs. Deliver is called concurrently.
+// produce events of the same kind, with different IDs. Deliver is called concurrently.
 //
 //	func deliver(ctx context.Context, gormDB *gorm.DB, event int) (any, error) {
 //		return NewPayments(gormDB).Receive(ctx, fmt.Sprintf("evt_%d", event), []byte(`{"amount": 5}`))

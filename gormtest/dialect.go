@@ -24,6 +24,9 @@ type dialect interface {
 	// openPool returns a pool on the database of r.userPool that reports each statement to r.
 	openPool(r *Recorder) (*sql.DB, error)
 
+	// canOverlapHandlers reports whether two handlers can run concurrently on that pool.
+	canOverlapHandlers(r *Recorder) bool
+
 	// createJournal installs a journal in the database of r. db is a session on the user's pool. The result is valid
 	// even with an error, so that the caller can drop what has been created.
 	createJournal(r *Recorder, db *gorm.DB) (journal, error)

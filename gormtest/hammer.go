@@ -15,6 +15,11 @@ import (
 //     idempotency key.
 //  3. It delivers each event once more. Nothing may change, and the response must be the one from step 2.
 //
+// Step 2 delays its first commits, normally by 250 ms, so that other events read the old rows. To find a lost update, or a
+// status check that passes twice, let several events other than event 0 change one row, and check its value afterwards.
+// That needs PostgreSQL, or MySQL with more than one connection: otherwise handlers run one at a time. See
+// docs/existing-apps.md#testing-for-races.
+//
 // db must have the plugin and the application's tables, in a database that only this call uses, such as one from
 // [Open]. Seed the data that all events need, such as stock for 20 orders. To log changed rows, Hammer needs the
 // privileges to create triggers and a schema or table. It drops them afterwards, but keeps the events' rows and keys.
@@ -82,6 +87,9 @@ func (h *harness) deliverBurst() map[int]string {
 		queue <- delivery % h.events
 	}
 	close(queue)
+
+	h.holdFirstCommits()
+	defer h.hold.Store(nil)
 
 	results := &burstResults{responses: make(map[int]string)}
 	var workers sync.WaitGroup

@@ -90,7 +90,7 @@ func (h *harness) deliver(db *gorm.DB, event int) (response string, err error) {
 	select {
 	case result := <-done:
 		return result.response, result.err
-	case <-time.After(h.timeout):
+	case <-time.After(h.deliveryTimeout()):
 	}
 
 	positions := goroutinePositions(h.id)

@@ -28,6 +28,10 @@ func (mysqlDialect) openPool(r *Recorder) (*sql.DB, error) {
 	return openRelayPool(r, driver.ErrBadConn), nil
 }
 
+func (mysqlDialect) canOverlapHandlers(r *Recorder) bool {
+	return r.userPool.Stats().MaxOpenConnections != 1
+}
+
 func (mysqlDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
 	return createRowJournal(r, db, rowJournalSQL{
 		tablesQuery: "SELECT TABLE_NAME FROM information_schema.TABLES " +

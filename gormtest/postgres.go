@@ -33,6 +33,8 @@ func (postgresDialect) openPool(r *Recorder) (*sql.DB, error) {
 	return stdlib.OpenDB(*config), nil
 }
 
+func (postgresDialect) canOverlapHandlers(*Recorder) bool { return true }
+
 // pgxConfigOf copies the configuration of a live connection, so it works however the pool was opened.
 func pgxConfigOf(ctx context.Context, pool *sql.DB) (*pgx.ConnConfig, error) {
 	conn, err := pool.Conn(ctx)
@@ -60,6 +62,9 @@ type claimContextKey struct{}
 
 // TraceQueryStart implements pgx.QueryTracer.
 func (t pgxTracer) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	if data.SQL == "commit" {
+		t.recorder.beforeCommit(ctx, conn.PgConn().PID())
+	}
 	t.recorder.recordSQL(conn.PgConn().PID(), data.SQL)
 	if t.recorder.isClaim(data.SQL) {
 		return context.WithValue(ctx, claimContextKey{}, claimedKeyOf(data.Args))

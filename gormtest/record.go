@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -36,6 +37,12 @@ type Recorder struct {
 
 	// claimCount is the number of successful claims, including those that were rolled back.
 	claimCount atomic.Int64
+
+	// handlerTimeout is the plugin's Config.HandlerTimeout.
+	handlerTimeout time.Duration
+
+	// hold is nil except during the burst of [Hammer].
+	hold atomic.Pointer[commitHold]
 
 	// mu guards the fields below.
 	mu         sync.Mutex

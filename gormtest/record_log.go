@@ -43,6 +43,7 @@ func (r *Recorder) open(db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
+	r.handlerTimeout = config.HandlerTimeout
 	table, err := store.ParseTable(config.Table)
 	if err != nil {
 		return err
@@ -115,6 +116,17 @@ func (r *Recorder) recordClaim(conn uint32, key string) {
 	defer r.mu.Unlock()
 	r.heldKeys[conn] = key
 	r.claimCount.Add(1)
+	if hold := r.hold.Load(); hold != nil {
+		hold.countClaim()
+	}
+}
+
+// holdsKey reports whether the transaction on a connection has claimed a key.
+func (r *Recorder) holdsKey(conn uint32) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	_, holds := r.heldKeys[conn]
+	return holds
 }
 
 // releaseKey notes that the transaction on a connection has ended.

@@ -56,7 +56,7 @@ func (c *relayConnector) Close() error {
 	return nil
 }
 
-// relayConn is a borrowed connection. It is also the driver.Tx of its current transaction.
+// relayConn is a borrowed connection.
 type relayConn struct {
 	// Conn is nil. It only supplies Begin, which database/sql does not call if there is a BeginTx.
 	driver.Conn
@@ -95,14 +95,8 @@ func (c *relayConn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.
 	if err != nil {
 		return nil, err
 	}
-	return c, nil
+	return relayTx{conn: c, ctx: ctx}, nil
 }
-
-// Commit implements driver.Tx.
-func (c *relayConn) Commit() error { return c.send("commit", c.tx.Commit) }
-
-// Rollback implements driver.Tx.
-func (c *relayConn) Rollback() error { return c.send("rollback", c.tx.Rollback) }
 
 // Close implements driver.Conn.
 func (c *relayConn) Close() error {
@@ -145,6 +139,21 @@ func (c *relayConn) abortLocked() {
 	_, _ = c.borrowed.ExecContext(context.Background(), "ROLLBACK")
 	c.recorder.releaseKey(c.id)
 }
+
+// relayTx is the current transaction of a relayConn.
+type relayTx struct {
+	conn *relayConn
+	ctx  context.Context
+}
+
+// Commit implements driver.Tx.
+func (t relayTx) Commit() error {
+	t.conn.recorder.beforeCommit(t.ctx, t.conn.id)
+	return t.conn.send("commit", t.conn.tx.Commit)
+}
+
+// Rollback implements driver.Tx.
+func (t relayTx) Rollback() error { return t.conn.send("rollback", t.conn.tx.Rollback) }
 
 // relayStmt is a statement of a relayConn.
 type relayStmt struct {

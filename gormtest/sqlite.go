@@ -26,6 +26,8 @@ func (sqliteDialect) openPool(r *Recorder) (*sql.DB, error) {
 	return openRelayPool(r, nil), nil
 }
 
+func (sqliteDialect) canOverlapHandlers(*Recorder) bool { return false }
+
 func (sqliteDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
 	return createRowJournal(r, db, rowJournalSQL{
 		tablesQuery:  "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND name NOT GLOB 'sqlite_*'",

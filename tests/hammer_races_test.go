@@ -1,0 +1,85 @@
+package tests
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// racingEvents is the number of events in Hammer's burst. It is low, because each takes one of the server's connections.
+const racingEvents = 5
+
+// racyStore is existing code that changes wallet 1, and has a race that wrapping widens.
+type racyStore struct {
+	credit func(db *gorm.DB) error
+
+	// correctBalance is the result if the events run one after another.
+	correctBalance int
+}
+
+func racyStores() map[string]racyStore {
+	var mu sync.Mutex
+	return map[string]racyStore{
+		"read and save": {correctBalance: racingEvents, credit: func(db *gorm.DB) error { return creditWallet(db, 1) }},
+		"plain mutex": {correctBalance: racingEvents, credit: func(db *gorm.DB) error {
+			mu.Lock()
+			defer mu.Unlock()
+			return creditWallet(db, 1)
+		}},
+		"status check": {correctBalance: 1, credit: func(db *gorm.DB) error {
+			var w wallet
+			if err := db.Take(&w, 1).Error; err != nil || w.Balance > 0 {
+				return err
+			}
+			return addToWallet(db, 1)
+		}},
+	}
+}
+
+// hammer returns the balance after a run of Hammer, whose handler calls first and then the store.
+func (s racyStore) hammer(t *testing.T, options dbOptions, first func(tx *gorm.DB) error) int {
+	t.Helper()
+	db := openWallets(t, options)
+	gormtest.Hammer(t, db, func(_ context.Context, db *gorm.DB, event int) (any, error) {
+		return idempotency.Do(db, "s", fmt.Sprint(event), nil, func(tx *gorm.DB) error {
+			if err := first(tx); err != nil || event == 0 { // Event 0 runs alone.
+				return err
+			}
+			return s.credit(globalHandle(db, tx))
+		})
+	}, gormtest.WithEvents(1+racingEvents), gormtest.WithTimeout(longTimeout))
+	return queryValue[int](t, db, "SELECT balance FROM wallets WHERE id = 1")
+}
+
+func TestHammerProvokesRaces(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, store := range racyStores() {
+			if got := store.hammer(t, dbOptions{}, noopHandler); got == store.correctBalance {
+				t.Errorf("%s: got the correct balance, want the race", name)
+			}
+		}
+	}, testdb.RowLocks)
+}
+
+func TestRowLockPreventsRacesBetweenHandlers(t *testing.T) {
+	t.Parallel()
+	lockWallet := func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&wallet{}, 1).Error }
+	testdb.Each(t, func(t *testing.T) {
+		for name, store := range racyStores() {
+			if got := store.hammer(t, dbOptions{}, lockWallet); got != store.correctBalance {
+				t.Errorf("%s: got the balance %d, want %d", name, got, store.correctBalance)
+			}
+		}
+		if got := racyStores()["read and save"].hammer(t, dbOptions{maxConns: 1}, lockWallet); got != racingEvents {
+			t.Errorf("pool of one: got the balance %d, want %d", got, racingEvents)
+		}
+	})
+}
