@@ -8,5 +8,5 @@
 // [FailureLog] (failure.go) and [Inbox] (inbox.go). [HolderFinder] and [ClusterReader] are optional. Package storetest
 // checks the contract. docs/development/stores.md lists where to register it.
 //
-// The package may import only GORM and package sqltext.
+// The package may import only GORM, and the packages errtree and sqltext.
 package store
