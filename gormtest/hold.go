@@ -4,9 +4,10 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/gorm-idempotency/idempotency"
 )
 
-// Together, these stay below the default of Config.Wait, so that no duplicate gives up.
 const (
 	// rivalTimeout limits the wait for a second handler, which may first have to open its connection. There is none if the
 	// application serializes its deliveries.
@@ -16,29 +17,32 @@ const (
 	overlapTime = 250 * time.Millisecond
 )
 
-// deadlineDivisor keeps a hold to a quarter of the application's own timeouts, so that its deliveries still succeed.
-const deadlineDivisor = 4
-
 // commitHold delays the first commits of a burst, so that other handlers read the rows that those are about to change.
 // Otherwise the first handler often commits before a second has a connection. All commits share one delay.
 type commitHold struct {
-	overlap time.Duration
-	once    sync.Once
+	rivalWait time.Duration
+	overlap   time.Duration
+	once      sync.Once
 
 	// claims has an element for each of the burst's first two claims.
 	claims chan struct{}
 }
 
-func newCommitHold(handlerTimeout time.Duration) *commitHold {
-	hold := &commitHold{overlap: overlapTime, claims: make(chan struct{}, 2)}
-	if handlerTimeout > 0 { // A correct handler spends the overlap waiting for a lock.
-		hold.overlap = min(overlapTime, handlerTimeout/deadlineDivisor)
+// newCommitHold returns a hold that takes only a part of the plugin's timeouts, so that deliveries still succeed.
+func newCommitHold(config idempotency.Config) *commitHold {
+	hold := &commitHold{rivalWait: rivalTimeout, overlap: overlapTime, claims: make(chan struct{}, 2)}
+	if config.HandlerTimeout > 0 { // A correct handler spends the overlap waiting for a lock.
+		hold.overlap = min(hold.overlap, config.HandlerTimeout/4)
+	}
+	if config.Wait > 0 { // A duplicate waits for the whole delay.
+		hold.rivalWait = min(hold.rivalWait, config.Wait/2)
+		hold.overlap = min(hold.overlap, config.Wait/4)
 	}
 	return hold
 }
 
 // maxDelay returns the most that the hold adds to a delivery.
-func (h *commitHold) maxDelay() time.Duration { return rivalTimeout + h.overlap }
+func (h *commitHold) maxDelay() time.Duration { return h.rivalWait + h.overlap }
 
 // countClaim notes that a handler is about to start.
 func (h *commitHold) countClaim() {
@@ -48,15 +52,15 @@ func (h *commitHold) countClaim() {
 	}
 }
 
-// wait returns when commits may proceed. ctx is that of the transaction.
+// wait returns when commits may proceed. It uses at most a quarter of the time that the transaction's ctx has left.
 func (h *commitHold) wait(ctx context.Context) {
 	h.once.Do(func() {
 		limit := h.maxDelay()
 		if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
-			limit = min(limit, time.Until(deadline)/deadlineDivisor)
+			limit = min(limit, time.Until(deadline)/4)
 		}
 		end := time.Now().Add(limit)
-		if h.awaitRival(min(rivalTimeout, limit)) {
+		if h.awaitRival(min(h.rivalWait, limit)) {
 			time.Sleep(min(h.overlap, time.Until(end)))
 		}
 	})
@@ -79,7 +83,7 @@ func (h *commitHold) awaitRival(timeout time.Duration) bool {
 func (r *Recorder) holdFirstCommits() {
 	newEvents := r.events - 1 // Event 0 was processed before the burst.
 	if newEvents > 1 && r.dialect.canOverlapHandlers(r) {
-		r.hold.Store(newCommitHold(r.handlerTimeout))
+		r.hold.Store(newCommitHold(r.config))
 	}
 }
 

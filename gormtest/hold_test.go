@@ -8,23 +8,26 @@ import (
 	"time"
 
 	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
 )
 
 // The durations are those of synctest's fake clock.
 func TestCommitsShareOneBoundedDelay(t *testing.T) {
 	t.Parallel()
 	const ms = time.Millisecond
-	for name, c := range map[string]struct{ rivalAfter, handlerTimeout, deadline, want time.Duration }{
+	for name, c := range map[string]struct{ rivalAfter, handlerTimeout, wait, deadline, want time.Duration }{
 		"early rival":    {want: 250 * ms},
 		"late rival":     {rivalAfter: 600 * ms, want: 850 * ms},
 		"no rival":       {rivalAfter: time.Hour, want: time.Second},
 		"HandlerTimeout": {handlerTimeout: 100 * ms, want: 25 * ms},
+		"Wait":           {wait: 200 * ms, want: 50 * ms},
 		"deadline":       {rivalAfter: 10 * ms, deadline: 200 * ms, want: 50 * ms},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), cmp.Or(c.deadline, time.Hour))
 			defer cancel()
-			hold := newCommitHold(c.handlerTimeout)
+			hold := newCommitHold(idempotency.Config{HandlerTimeout: c.handlerTimeout, Wait: c.wait})
 			defer time.AfterFunc(c.rivalAfter, hold.countClaim).Stop()
 			began := time.Now()
 			for range 1000 {

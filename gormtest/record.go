@@ -8,10 +8,10 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
@@ -38,8 +38,8 @@ type Recorder struct {
 	// claimCount is the number of successful claims, including those that were rolled back.
 	claimCount atomic.Int64
 
-	// handlerTimeout is the plugin's Config.HandlerTimeout.
-	handlerTimeout time.Duration
+	// config is that of the plugin.
+	config idempotency.Config
 
 	// hold is nil except during the burst of [Hammer].
 	hold atomic.Pointer[commitHold]

@@ -43,7 +43,7 @@ func (r *Recorder) open(db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
-	r.handlerTimeout = config.HandlerTimeout
+	r.config = config
 	table, err := store.ParseTable(config.Table)
 	if err != nil {
 		return err

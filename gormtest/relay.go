@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // openRelayPool returns a pool that forwards each request to the user's pool, reports it to the recorder, and simulates
@@ -127,6 +129,15 @@ func (c *relayConn) send(text string, request func() error) error {
 	return errBroken
 }
 
+// targetLocked returns where to send a statement. After driver.ErrBadConn, a statement on borrowed itself would wait for
+// the open transaction forever. The caller must hold c.mu.
+func (c *relayConn) targetLocked() store.Querier {
+	if c.tx != nil {
+		return c.tx
+	}
+	return c.borrowed
+}
+
 // abortLocked rolls back everything uncommitted, as a server does when a connection breaks. The caller must hold c.mu.
 func (c *relayConn) abortLocked() {
 	for _, rows := range c.results {
@@ -149,11 +160,19 @@ type relayTx struct {
 // Commit implements driver.Tx.
 func (t relayTx) Commit() error {
 	t.conn.recorder.beforeCommit(t.ctx, t.conn.id)
-	return t.conn.send("commit", t.conn.tx.Commit)
+	return t.end("commit", (*sql.Tx).Commit)
 }
 
 // Rollback implements driver.Tx.
-func (t relayTx) Rollback() error { return t.conn.send("rollback", t.conn.tx.Rollback) }
+func (t relayTx) Rollback() error { return t.end("rollback", (*sql.Tx).Rollback) }
+
+func (t relayTx) end(text string, commitOrRollback func(*sql.Tx) error) error {
+	return t.conn.send(text, func() error {
+		tx := t.conn.tx
+		t.conn.tx = nil
+		return commitOrRollback(tx)
+	})
+}
 
 // relayStmt is a statement of a relayConn.
 type relayStmt struct {
@@ -175,7 +194,7 @@ func (s relayStmt) ExecContext(ctx context.Context, named []driver.NamedValue) (
 	args := sqlArgs(named)
 	var result sql.Result
 	err := s.conn.send(s.query, func() (err error) {
-		result, err = s.conn.borrowed.ExecContext(ctx, s.query, args...)
+		result, err = s.conn.targetLocked().ExecContext(ctx, s.query, args...)
 		return err
 	})
 	if err != nil {
@@ -194,7 +213,7 @@ func (s relayStmt) ExecContext(ctx context.Context, named []driver.NamedValue) (
 func (s relayStmt) QueryContext(ctx context.Context, named []driver.NamedValue) (driver.Rows, error) {
 	var result relayRows
 	err := s.conn.send(s.query, func() (err error) {
-		result.Rows, err = s.conn.borrowed.QueryContext(ctx, s.query, sqlArgs(named)...) //nolint:rowserrcheck // relayRows.Next checks it.
+		result.Rows, err = s.conn.targetLocked().QueryContext(ctx, s.query, sqlArgs(named)...) //nolint:rowserrcheck // relayRows.Next checks it.
 		if err != nil {
 			return err
 		}

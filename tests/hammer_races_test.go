@@ -4,7 +4,9 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -80,6 +82,25 @@ func TestRowLockPreventsRacesBetweenHandlers(t *testing.T) {
 		}
 		if got := racyStores()["read and save"].hammer(t, dbOptions{maxConns: 1}, lockWallet); got != racingEvents {
 			t.Errorf("pool of one: got the balance %d, want %d", got, racingEvents)
+		}
+	})
+}
+
+// A statement that waits for a held commit can exceed its own deadline, and the driver then closes the connection.
+func TestHammerRetriesAStatementThatTimesOut(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		var runs atomic.Int32
+		store := racyStore{credit: func(db *gorm.DB) error {
+			if runs.Add(1) > racingEvents { // A slow machine must not fail the retries too.
+				return addToWallet(db, 1)
+			}
+			ctx, cancel := context.WithTimeout(db.Statement.Context, 50*time.Millisecond)
+			defer cancel()
+			return addToWallet(db.WithContext(ctx), 1)
+		}}
+		if got := store.hammer(t, dbOptions{}, noopHandler); got != racingEvents {
+			t.Errorf("got the balance %d, want %d", got, racingEvents)
 		}
 	})
 }
