@@ -41,9 +41,6 @@ type Dialect interface { //nolint:interfacebloat // It lists everything that dif
 	// privilege.
 	DatabaseID(ctx context.Context, conn gorm.ConnPool) (string, error)
 
-	// RoleID returns a text that identifies whose privileges conn has.
-	RoleID(ctx context.Context, conn gorm.ConnPool) (string, error)
-
 	// CurrentRead rewrites a query to read the latest committed rows instead of the transaction's snapshot. It returns
 	// the query unchanged if the database cannot do that, or does not need to.
 	CurrentRead(query string) string

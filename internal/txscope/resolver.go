@@ -1,18 +1,12 @@
 package txscope
 
 import (
-	"context"
-	"errors"
-
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
 const resolverAdvice = "if dbresolver's Sources has the database that you opened GORM with, omit Sources, and keep Replicas"
-
-// defaultSources has the results of admitsDefaultSource.
-var defaultSources gormconn.Comparisons
 
 // useResolverSource points a statement at the pool to which gorm.io/plugin/dbresolver sends the writes of its table, and
 // reports whether it did. A handler must read from that pool, because a replica does not have the handler's writes.
@@ -39,33 +33,15 @@ func useResolverSource(db *gorm.DB, op operation, handler *Scope) bool {
 	return true
 }
 
-// admitsDefaultSource reports whether pool is dbresolver's source for all tables, and has the handler's database and role.
-// db.Transaction uses the handler's pool in its place too. A source for specific tables may have other settings on purpose.
-func (s *Scope) admitsDefaultSource(ctx context.Context, pool gorm.ConnPool) bool {
-	if s.AllowForeignWrites || !gormconn.HasResolver(s.Tx) || !s.canCompareWith(pool) {
-		return false
+// warnOfDefaultSource is called for a handler's read on another pool. If dbresolver has a separate pool for all tables, that
+// usually leads to the primary too. It does not join even then: its role, time zone or other settings may differ.
+func (s *Scope) warnOfDefaultSource(db *gorm.DB) {
+	if !gormconn.HasResolver(db) || !samePool(gormconn.ConfiguredPool(db), s.Database()) {
+		return
 	}
-	if isSame, found := defaultSources.Load(s.Pool, pool); found {
-		return isSame
+	source := gormconn.DefaultSource(db)
+	if source != nil && !samePool(source, s.Pool) && s.Warnings.First("resolver source") {
+		db.Logger.Warn(Detach(contextOf(db)), "idempotency: a read in a handler ran on one of dbresolver's Sources, "+
+			"so it did not see the handler's writes; %s", resolverAdvice)
 	}
-	if pool != gormconn.DefaultSource(s.Tx) || s.InStatement() {
-		return false
-	}
-
-	isSame, err := s.hasSameID(ctx, pool, s.Dialect.RoleID)
-	if isSame {
-		isSame, err = s.hasSameID(ctx, pool, s.Dialect.DatabaseID)
-	}
-	if s.Dialect.IsTransient(err) || errors.Is(err, context.DeadlineExceeded) {
-		s.failed.add(failedStatement{err: err}) // A read may now miss the handler's writes, so the delivery must not commit.
-		return false
-	}
-	if err == nil {
-		defaultSources.Store(s.Pool, pool, isSame)
-	}
-	if !isSame && s.Warnings.First("resolver source") {
-		s.Logger.Warn(Detach(ctx), "idempotency: dbresolver's source is not known to have the handler's database and role, "+
-			"so only reads through a handler's tx see its writes; %s", resolverAdvice)
-	}
-	return isSame
 }

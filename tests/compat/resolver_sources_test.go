@@ -3,17 +3,12 @@ package compat_test
 import (
 	"context"
 	"crypto/rand"
-	"database/sql"
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"strings"
 	"testing"
 
-	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/stdlib"
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 	"gorm.io/plugin/dbresolver"
@@ -57,112 +52,51 @@ func assertVisibleOrders(t *testing.T, db *gorm.DB, want int64) {
 	}
 }
 
-func TestStoresJoinWithThePrimaryInSources(t *testing.T) {
+// adviceCounter is a logger that counts the warnings about dbresolver.
+type adviceCounter struct {
+	logger.Interface
+
+	count int
+}
+
+const resolverAdvice = "omit Sources"
+
+func (l *adviceCounter) Warn(_ context.Context, message string, args ...any) {
+	l.count += strings.Count(fmt.Sprintf(message, args...), resolverAdvice)
+}
+
+func TestPrimaryInSourcesIsReportedWithItsRemedy(t *testing.T) {
 	t.Parallel()
-	errRollback := errors.New("roll back")
 	testdb.Each(t, func(t *testing.T) {
 		for _, first := range []string{"idempotency", "dbresolver"} {
-			for _, prepared := range []bool{false, true} {
-				t.Run(fmt.Sprintf("%s first, PrepareStmt %t", first, prepared), func(t *testing.T) {
-					dsn := testdb.Of(t).DSN(t)
-					plugins := []gorm.Plugin{
-						idempotency.New(idempotency.Config{}),
-						dbresolver.Register(dbresolver.Config{Sources: separatePool(t, dsn), Replicas: separatePool(t, testdb.Of(t).DSN(t))}),
-					}
-					if first == "dbresolver" {
-						slices.Reverse(plugins)
-					}
-					db := openWithPlugins(t, dsn, &gorm.Config{PrepareStmt: prepared}, plugins...)
-					primary := db.Clauses(dbresolver.Write).Session(&gorm.Session{})
-
-					for _, failure := range []error{errRollback, nil} {
-						_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-							store := db.WithContext(tx.Statement.Context)
-							requireNoError(t, addOrder(tx))
-							assertVisibleOrders(t, store, 1)
-							requireNoError(t, errors.Join(addOrder(store), addOrder(db), addOrder(primary), store.Transaction(addOrder)))
-							return failure
-						})
-						if !errors.Is(err, failure) {
-							t.Fatalf("got %v, want %v", err, failure)
-						}
-					}
-					assertVisibleOrders(t, primary, 5)
-					assertVisibleOrders(t, db, 0) // Outside a handler, it still reads from the replica.
+			dsn := testdb.Of(t).DSN(t)
+			warnings := &adviceCounter{Interface: logger.Discard}
+			deliver := func(sources []gorm.Dialector, wantVisible int64) error {
+				resolver := dbresolver.Register(dbresolver.Config{Sources: sources, Replicas: separatePool(t, dsn)})
+				plugins := []gorm.Plugin{idempotency.New(idempotency.Config{}), resolver}
+				if first == "dbresolver" {
+					slices.Reverse(plugins)
+				}
+				db := openWithPlugins(t, dsn, &gorm.Config{}, plugins...).Session(&gorm.Session{Logger: warnings})
+				_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+					requireNoError(t, addOrder(tx))
+					assertVisibleOrders(t, db, wantVisible)
+					assertVisibleOrders(t, db.WithContext(tx.Statement.Context), wantVisible)
+					return addOrder(db)
 				})
+				return err
+			}
+
+			err := deliver(separatePool(t, dsn), 0)
+			if !errors.Is(err, idempotency.ErrRefused) || !strings.Contains(err.Error(), resolverAdvice) {
+				t.Errorf("%s first: got %v, want ErrRefused with the advice", first, err)
+			}
+			requireNoError(t, deliver(nil, 1))
+			if warnings.count != 1 {
+				t.Errorf("%s first: got %d warnings about the reads, want 1", first, warnings.count)
 			}
 		}
 	})
-}
-
-func TestTransactionOnTheDefaultSourceJoins(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		resolver := dbresolver.Register(dbresolver.Config{Sources: separatePool(t, dsn)})
-		db := openWithPlugins(t, dsn, &gorm.Config{}, idempotency.New(idempotency.Config{}), resolver)
-		_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
-			requireNoError(t, db.Clauses(dbresolver.Write).Transaction(addOrder))
-			assertVisibleOrders(t, tx, 1)
-			return idempotency.ErrSkip
-		})
-		if !errors.Is(err, idempotency.ErrSkip) {
-			t.Errorf("got %v, want ErrSkip", err)
-		}
-		assertVisibleOrders(t, db, 0)
-	})
-}
-
-// hookedPool is separatePool for PostgreSQL. It calls afterConnect before each use of the pool.
-func hookedPool(t *testing.T, dsn string, afterConnect func(context.Context, *pgx.Conn) error) []gorm.Dialector {
-	t.Helper()
-	config, err := pgx.ParseConfig(dsn)
-	requireNoError(t, err)
-	pool := sql.OpenDB(stdlib.GetConnector(*config, stdlib.OptionAfterConnect(afterConnect)))
-	pool.SetMaxIdleConns(-1)
-	t.Cleanup(func() { _ = pool.Close() })
-	return []gorm.Dialector{postgres.New(postgres.Config{Conn: pool})}
-}
-
-func TestOtherSourcesAreRejectedWithAdvice(t *testing.T) {
-	t.Parallel()
-	dsn := gormtest.DSN(t)
-	setRole := func(ctx context.Context, conn *pgx.Conn) error {
-		_, err := conn.Exec(ctx, "SET ROLE pg_monitor")
-		return err
-	}
-	for name, resolver := range map[string]gorm.Plugin{
-		"another role":     dbresolver.Register(dbresolver.Config{Sources: hookedPool(t, dsn, setRole)}),
-		"another database": dbresolver.Register(dbresolver.Config{Sources: separatePool(t, gormtest.DSN(t))}),
-		"for one table":    dbresolver.Register(dbresolver.Config{Sources: separatePool(t, dsn)}, "orders"),
-	} {
-		db := openWithPlugins(t, dsn, &gorm.Config{}, idempotency.New(idempotency.Config{}), resolver)
-		_, err := idempotency.Do(db, "s", name, nil, func(*gorm.DB) error { return addOrder(db) })
-		if !errors.Is(err, idempotency.ErrRefused) || !strings.Contains(err.Error(), "omit Sources") {
-			t.Errorf("%s: got %v, want ErrRefused with the advice", name, err)
-		}
-	}
-}
-
-// The read cannot join, so the handler may have acted on an old row.
-func TestDeliveryFailsIfTheSourceCannotBeCompared(t *testing.T) {
-	t.Parallel()
-	dsn := gormtest.DSN(t)
-	var failure error
-	failOnce := func(context.Context, *pgx.Conn) error {
-		defer func() { failure = nil }()
-		return failure
-	}
-	resolver := dbresolver.Register(dbresolver.Config{Sources: hookedPool(t, dsn, failOnce)})
-	db := openWithPlugins(t, dsn, &gorm.Config{}, idempotency.New(idempotency.Config{}), resolver)
-	read := func(*gorm.DB) error { return db.Find(new([]order)).Error }
-
-	failure = net.ErrClosed
-	if _, err := idempotency.Do(db, "s", "evt", nil, read); !idempotency.Transient(err) {
-		t.Errorf("got %v, want a transient error", err)
-	}
-	_, err := idempotency.Do(db, "s", "evt", nil, read)
-	requireNoError(t, err)
 }
 
 func TestResolverDoesNotMoveAnotherHandlesRead(t *testing.T) {

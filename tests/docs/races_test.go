@@ -11,7 +11,7 @@ import (
 // walletService is existing code with a status check and a read-and-save. The variable REMEDIES selects its remedies.
 const walletService = `package main
 
-import ("context"; "errors"; "fmt"; "os"; "strings"; "testing"; "gorm.io/gorm"; "gorm.io/gorm/clause"
+import ("context"; "errors"; "fmt"; "os"; "strings"; "testing"; "gorm.io/gorm"
 	"github.com/gorm-idempotency/idempotency"; "github.com/gorm-idempotency/idempotency/gormtest")
 
 type Wallet struct { ID uint; Balance int64 }
@@ -21,8 +21,10 @@ func has(remedy string) bool { return strings.Contains(os.Getenv("REMEDIES"), re
 
 func receivePayment(ctx context.Context, db *gorm.DB, eventID, paymentID string) (*idempotency.Result, error) {
 	return idempotency.Wrap(db).WithContext(ctx).Idempotent("bank", eventID, nil, func(tx *gorm.DB) error {
-		if walletID := 1; has("lock") {
-			// The row lock goes here.
+		if has("lock") {
+			if err := lockWallet(tx, 1); err != nil {
+				return err
+			}
 		}
 		return settle(db, paymentID)
 	})
@@ -56,7 +58,7 @@ func settle(db *gorm.DB, id string) error {
 func TestRaceTestFailsWithoutARemedy(t *testing.T) {
 	t.Parallel()
 	const page = "docs/existing-apps.md"
-	source := insertBefore(t, walletService, "// The row lock goes here.", printed(t, page, "clause.Locking"))
+	source := insertBefore(t, walletService, "type Wallet", printed(t, page, "func lockWallet"))
 	source += printed(t, page, "func finishPayment") + printed(t, page, "func TestConcurrentPayments")
 	q := newQuickStart(t)
 	binary := filepath.Join(q.dir, "wallet.test")

@@ -185,8 +185,8 @@ var joinedMutants = []mutant{
 	{
 		name:  "failed-savepoint-is-ignored",
 		file:  "internal/txscope/sharedtx/savepoint_sql.go",
-		old:   "if err != nil {\n\t\tt.markRollbackOnly(\"a savepoint",
-		new:   "if false {\n\t\tt.markRollbackOnly(\"a savepoint",
+		old:   "if err != nil {\n\t\terr = store.MarkIfConnectionLost",
+		new:   "if false {\n\t\terr = store.MarkIfConnectionLost",
 		pkg:   "tests",
 		tests: []string{"TestPartialRollbackInsideHandler"},
 	},

@@ -195,11 +195,5 @@ func (Dialect) DatabaseID(ctx context.Context, conn gorm.ConnPool) (id string, e
 	return id, err
 }
 
-// RoleID implements store.Dialect.
-func (Dialect) RoleID(ctx context.Context, conn gorm.ConnPool) (id string, err error) {
-	err = conn.QueryRowContext(ctx, "SELECT ROW(session_user, current_user)::text").Scan(&id)
-	return id, err
-}
-
 // CurrentRead implements store.Dialect. PostgreSQL cannot read past a snapshot; it rejects the update of a stale row.
 func (Dialect) CurrentRead(query string) string { return query }

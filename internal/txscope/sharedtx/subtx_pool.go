@@ -3,8 +3,6 @@ package sharedtx
 import (
 	"context"
 	"database/sql"
-
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
 // DB returns a pool whose connections all lead to s. Each statement and each transaction on the pool is a separate child
@@ -34,8 +32,8 @@ func (s *Subtx) Release() {
 	s.acquired--
 }
 
-// Identify runs query in the transaction. That counts as no subtransaction's work.
-func (s *Subtx) Identify(ctx context.Context, query gormconn.IDQuery) (string, error) {
+// DatabaseID calls the dialect's method in the transaction. That counts as no subtransaction's work.
+func (s *Subtx) DatabaseID(ctx context.Context) (string, error) {
 	if s.Acquire() == nil {
 		return "", errEnded
 	}
@@ -44,7 +42,7 @@ func (s *Subtx) Identify(ctx context.Context, query gormconn.IDQuery) (string, e
 		return "", err
 	}
 	defer s.t.unlock()
-	return query(ctx, s.t.Conn)
+	return s.t.Dialect.DatabaseID(ctx, s.t.Conn)
 }
 
 // drainIf makes Acquire fail if condition is true, and returns its result. condition runs with Transaction.mu held.
@@ -58,10 +56,7 @@ func (s *Subtx) drainIf(condition func() bool) bool {
 // poolLocked marks the transaction as shared and returns the pool of s, which it opens on first use. The caller must
 // hold Transaction.mu.
 func (s *Subtx) poolLocked() *sql.DB {
-	if s.t.connLock == nil {
-		s.t.connLock = make(chan struct{}, 1)
-	}
-	s.t.shared.Store(true)
+	s.t.share()
 	if s.db == nil {
 		s.db = sql.OpenDB(connector{subtx: s})
 	}
