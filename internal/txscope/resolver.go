@@ -39,8 +39,7 @@ func (s *Scope) warnOfDefaultSource(db *gorm.DB) {
 	if !gormconn.HasResolver(db) || !samePool(gormconn.ConfiguredPool(db), s.Database()) {
 		return
 	}
-	source := gormconn.DefaultSource(db)
-	if source != nil && !samePool(source, s.Pool) && s.Warnings.First("resolver source") {
+	if gormconn.HasSourceForAllTables(db) && s.Warnings.First("resolver source") {
 		db.Logger.Warn(Detach(contextOf(db)), "idempotency: a read in a handler ran on one of dbresolver's Sources, "+
 			"so it did not see the handler's writes; %s", resolverAdvice)
 	}

@@ -30,12 +30,13 @@ func ResolveSource(db *gorm.DB) gorm.ConnPool {
 	return source
 }
 
-// DefaultSource returns the unwrapped pool to which dbresolver sends the writes of tables without a resolver of their own,
-// or nil. If there are several, dbresolver's policy chooses one. It uses only the Config of db, and requires HasResolver.
-func DefaultSource(db *gorm.DB) gorm.ConnPool {
+// HasSourceForAllTables reports whether dbresolver sends the writes of tables without a resolver of their own to another pool
+// than that of db's Config. It requires HasResolver, and a comparable pool.
+func HasSourceForAllTables(db *gorm.DB) bool {
 	withoutTable := &gorm.DB{Config: db.Config}
 	withoutTable.Statement = &gorm.Statement{DB: withoutTable, Context: context.Background()}
-	return Unwrap(ResolveSource(withoutTable))
+	source := ResolveSource(withoutTable)
+	return source != nil && Unwrap(source) != ConfiguredPool(db)
 }
 
 // IsResolverPool reports whether an unwrapped pool is one of dbresolver's sources or replicas.

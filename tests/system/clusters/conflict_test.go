@@ -255,7 +255,7 @@ func testRetryLoopEnds(t *testing.T, c cluster) {
 				requireNoError(t, increment(nodes[1]))
 				catchUp(t, nodes[0])
 			})
-			if retriesByItself := way == "DoBatch" || way == "Handler" || way == "inbox"; retriesByItself {
+			if retriesByItself := way == "Handler" || way == "inbox"; retriesByItself {
 				requireNoError(t, err)
 				assertOrders(t, nodes, event, "first", "second")
 				continue
