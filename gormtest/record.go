@@ -38,7 +38,7 @@ type Recorder struct {
 	// claimCount is the number of successful claims, including those that were rolled back.
 	claimCount atomic.Int64
 
-	// config is that of the plugin.
+	// config has the plugin's timeouts, which limit the hold.
 	config idempotency.Config
 
 	// hold is nil except during the burst of [Hammer].

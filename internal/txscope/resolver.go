@@ -20,7 +20,7 @@ func useResolverSource(db *gorm.DB, op operation, handler *Scope) bool {
 		pool := PoolOf(db)
 		isSafeRead := isRead(db, op) && gormconn.IsResolverPool(db, pool)
 		hasHandlersConfig := samePool(gormconn.ConfiguredPool(db), handler.Database())
-		canMove := isSafeRead || hasHandlersConfig && handler.isSameDatabase(contextOf(db), pool)
+		canMove := isSafeRead || (hasHandlersConfig && handler.isSameDatabase(contextOf(db), pool))
 		if !canMove {
 			return false
 		}
