@@ -66,9 +66,7 @@ func (r *Recorder) open(db *gorm.DB) error {
 	r.pool.SetMaxOpenConns(maxRecorderConns)
 
 	r.db = db.Session(&gorm.Session{NewDB: true, Context: r.t.Context()})
-	r.db.ConnPool = r.pool
-	r.db.Statement.ConnPool = r.pool
-	txscope.WrapPool(r.db) // As in the plugin, this lets Begin join the transaction of the handler that calls it.
+	txscope.ReplacePool(r.db, r.userPool, r.pool)
 	return nil
 }
 

@@ -15,11 +15,14 @@ func useResolverSource(db *gorm.DB, op operation, handler *Scope) bool {
 	if !gormconn.HasResolver(db) || gormconn.InTransaction(conn) {
 		return false
 	}
+	hasHandlersConfig := samePool(gormconn.ConfiguredPool(db), handler.Database())
 	source := gormconn.ResolveSource(db)
+	if hasHandlersConfig && gormconn.IsOriginalPool(db, source) {
+		source = db.ConnPool
+	}
 	if source == nil { // A Preload or a hook may have inherited the pool of another table.
 		pool := PoolOf(db)
 		isSafeRead := isRead(db, op) && gormconn.IsResolverPool(db, pool)
-		hasHandlersConfig := samePool(gormconn.ConfiguredPool(db), handler.Database())
 		canMove := isSafeRead || (hasHandlersConfig && handler.isSameDatabase(contextOf(db), pool))
 		if !canMove {
 			return false
@@ -39,7 +42,8 @@ func (s *Scope) warnOfDefaultSource(db *gorm.DB) {
 	if !gormconn.HasResolver(db) || !samePool(gormconn.ConfiguredPool(db), s.Database()) {
 		return
 	}
-	if gormconn.HasSourceForAllTables(db) && s.Warnings.First("resolver source") {
+	// The check runs only once, because it advances dbresolver's policy.
+	if s.Warnings.First("resolver source") && gormconn.HasSourceForAllTables(db) {
 		db.Logger.Warn(Detach(contextOf(db)), "idempotency: a read in a handler ran on one of dbresolver's Sources, "+
 			"so it did not see the handler's writes; %s", resolverAdvice)
 	}

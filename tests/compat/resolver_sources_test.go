@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -94,6 +95,78 @@ func TestPrimaryInSourcesIsReportedWithItsRemedy(t *testing.T) {
 			requireNoError(t, deliver(nil, 1))
 			if warnings.count != 1 {
 				t.Errorf("%s first: got %d warnings about the reads, want 1", first, warnings.count)
+			}
+		}
+	})
+}
+
+func TestWarningAboutSourcesKeepsTheirRotation(t *testing.T) {
+	t.Parallel()
+	dsn := gormtest.DSN(t)
+	policy := &countingPolicy{}
+	resolver := dbresolver.Register(dbresolver.Config{
+		Sources:  slices.Concat(separatePool(t, dsn), separatePool(t, dsn)),
+		Replicas: separatePool(t, dsn),
+		Policy:   policy,
+	})
+	db := openWithPlugins(t, dsn, &gorm.Config{}, idempotency.New(idempotency.Config{}), resolver)
+
+	_, err := idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error {
+		assertVisibleOrders(t, db, 0) // This read logs the warning.
+		policy.choices = 0
+		assertVisibleOrders(t, db, 0)
+		return nil
+	})
+	if err != nil || policy.choices != 1 {
+		t.Errorf("got %d choices of a source and error %v, want 1", policy.choices, err)
+	}
+}
+
+type countingPolicy struct{ choices int }
+
+func (p *countingPolicy) Resolve(pools []gorm.ConnPool) gorm.ConnPool {
+	p.choices++
+	return pools[0]
+}
+
+func TestGormtestAcceptsStoresWithReplicas(t *testing.T) {
+	t.Parallel()
+	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		id := strconv.Itoa(event)
+		return idempotency.Do(db.WithContext(ctx), "s", id, nil, func(*gorm.DB) error {
+			if err := db.Create(&order{Event: id}).Error; err != nil {
+				return err
+			}
+			return db.Take(&order{}, "event = ?", id).Error
+		})
+	}
+	deliverOne := func(db *gorm.DB) error {
+		_, err := deliver(t.Context(), db, 0)
+		return err
+	}
+	tools := map[string]func(*testing.T, *gorm.DB){
+		"Hammer":            func(t *testing.T, db *gorm.DB) { gormtest.Hammer(t, db, deliver, gormtest.WithEvents(3)) },
+		"CrashPoints":       func(t *testing.T, db *gorm.DB) { gormtest.CrashPoints(t, db, deliver) },
+		"RequireSingleConn": func(t *testing.T, db *gorm.DB) { gormtest.RequireSingleConn(t, db, deliverOne) },
+		"Record":            func(t *testing.T, db *gorm.DB) { requireNoError(t, deliverOne(gormtest.Record(t, db).DB())) },
+		"Record with Write": func(t *testing.T, db *gorm.DB) {
+			recorded := gormtest.Record(t, db).DB()
+			_, err := idempotency.Do(recorded.Clauses(dbresolver.Write), "s", "evt", nil, func(*gorm.DB) error {
+				requireNoError(t, addOrder(recorded))
+				assertVisibleOrders(t, recorded, 1)
+				return nil
+			})
+			requireNoError(t, err)
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, tool := range tools {
+			for _, prepares := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s/PrepareStmt=%t", name, prepares), func(t *testing.T) {
+					dsn := testdb.Of(t).DSN(t)
+					resolver := dbresolver.Register(dbresolver.Config{Replicas: separatePool(t, dsn)})
+					tool(t, openWithPlugins(t, dsn, &gorm.Config{PrepareStmt: prepares}, idempotency.New(idempotency.Config{}), resolver))
+				})
 			}
 		}
 	})

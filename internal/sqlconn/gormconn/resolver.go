@@ -36,7 +36,13 @@ func HasSourceForAllTables(db *gorm.DB) bool {
 	withoutTable := &gorm.DB{Config: db.Config}
 	withoutTable.Statement = &gorm.Statement{DB: withoutTable, Context: context.Background()}
 	source := ResolveSource(withoutTable)
-	return source != nil && Unwrap(source) != ConfiguredPool(db)
+	return source != nil && Unwrap(source) != ConfiguredPool(db) && !IsOriginalPool(db, source)
+}
+
+// IsOriginalPool reports whether source is the [Pool.Original] of db's Config. dbresolver keeps choosing that pool.
+func IsOriginalPool(db *gorm.DB, source gorm.ConnPool) bool {
+	pool, isRouted := unwrapToPool(db.ConnPool).(*Pool)
+	return isRouted && Unwrap(source) == pool.Original
 }
 
 // IsResolverPool reports whether an unwrapped pool is one of dbresolver's sources or replicas.
