@@ -94,6 +94,7 @@ func (c *call) warnOfLockingRead(ctx context.Context) {
 	}
 	c.db.Logger.Warn(WithoutScope(ctx), "idempotency: the handler of %v made a locking read at READ COMMITTED, "+
 		"but the connection's isolation level is %s; "+
-		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; "+isolationAdvice,
+		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; "+isolationAdvice+
+		"; at REPEATABLE READ, take a row lock before any other read, or the reads after it can return old rows",
 		c.scope.Key.Key, level)
 }
