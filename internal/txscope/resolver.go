@@ -15,14 +15,11 @@ func useResolverSource(db *gorm.DB, op operation, handler *Scope) bool {
 	if !gormconn.HasResolver(db) || gormconn.InTransaction(conn) {
 		return false
 	}
-	hasHandlersConfig := samePool(gormconn.ConfiguredPool(db), handler.Database())
 	source := gormconn.ResolveSource(db)
-	if hasHandlersConfig && gormconn.IsOriginalPool(db, source) {
-		source = db.ConnPool
-	}
 	if source == nil { // A Preload or a hook may have inherited the pool of another table.
 		pool := PoolOf(db)
 		isSafeRead := isRead(db, op) && gormconn.IsResolverPool(db, pool)
+		hasHandlersConfig := samePool(gormconn.ConfiguredPool(db), handler.Database())
 		canMove := isSafeRead || (hasHandlersConfig && handler.isSameDatabase(contextOf(db), pool))
 		if !canMove {
 			return false

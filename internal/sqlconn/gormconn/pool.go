@@ -21,8 +21,8 @@ type Pool struct {
 	// PrepareFunc routes and prepares a statement.
 	PrepareFunc func(ctx context.Context, pool *sql.DB, query string) (*sql.Stmt, error)
 
-	// Original is the application's pool, if package gormtest has opened this one in its place. Otherwise it is nil.
-	Original *sql.DB
+	// Replaces is the application's pool, if package gormtest has opened this one in its place. Otherwise it is nil.
+	Replaces *sql.DB
 }
 
 // PrepareContext implements gorm.ConnPool.

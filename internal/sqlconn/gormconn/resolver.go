@@ -27,6 +27,9 @@ func ResolveSource(db *gorm.DB) gorm.ConnPool {
 	resolverOf(db)(db)
 	source := db.Statement.ConnPool
 	db.Statement.ConnPool = original
+	if pool, isRouted := unwrapToPool(db.ConnPool).(*Pool); isRouted && Unwrap(source) == pool.Replaces {
+		return db.ConnPool // dbresolver knows only the pool that it was registered with.
+	}
 	return source
 }
 
@@ -36,13 +39,7 @@ func HasSourceForAllTables(db *gorm.DB) bool {
 	withoutTable := &gorm.DB{Config: db.Config}
 	withoutTable.Statement = &gorm.Statement{DB: withoutTable, Context: context.Background()}
 	source := ResolveSource(withoutTable)
-	return source != nil && Unwrap(source) != ConfiguredPool(db) && !IsOriginalPool(db, source)
-}
-
-// IsOriginalPool reports whether source is the [Pool.Original] of db's Config. dbresolver keeps choosing that pool.
-func IsOriginalPool(db *gorm.DB, source gorm.ConnPool) bool {
-	pool, isRouted := unwrapToPool(db.ConnPool).(*Pool)
-	return isRouted && Unwrap(source) == pool.Original
+	return source != nil && Unwrap(source) != ConfiguredPool(db)
 }
 
 // IsResolverPool reports whether an unwrapped pool is one of dbresolver's sources or replicas.
