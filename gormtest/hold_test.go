@@ -22,6 +22,7 @@ func TestCommitsShareOneBoundedDelay(t *testing.T) {
 		"no rival":       {rivalAfter: time.Hour, want: time.Second},
 		"HandlerTimeout": {handlerTimeout: 100 * ms, want: 25 * ms},
 		"Wait":           {wait: 200 * ms, want: 50 * ms},
+		"Wait, no rival": {rivalAfter: time.Hour, wait: 200 * ms, want: 100 * ms},
 		"deadline":       {rivalAfter: 10 * ms, deadline: 200 * ms, want: 50 * ms},
 	} {
 		synctest.Test(t, func(t *testing.T) {
