@@ -8,6 +8,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -153,6 +154,7 @@ type options struct {
 	digest    Digest
 	txOptions *sql.TxOptions
 	before    func(ctx context.Context, key string) error
+	group     delivery.Group
 	digestErr error // It is set if WithDigest was given an invalid digest.
 
 	strictOrder bool
@@ -189,6 +191,13 @@ func WithDigest(digest Digest) Option {
 // call inside an existing transaction fails with [ErrUnsupported].
 func WithTxOptions(txOptions *sql.TxOptions) Option {
 	return Option{set: func(o *options) { o.txOptions = txOptions }}
+}
+
+//nolint:gochecknoinits // See delivery.WithGroup.
+func init() {
+	delivery.WithGroup = func(group delivery.Group) any {
+		return Option{set: func(o *options) { o.group = group }}
+	}
 }
 
 func (o *options) apply(opts []Option) error {

@@ -5,6 +5,7 @@
 //   - batch.go runs it for many. batch_schedule.go decides which events share a transaction, batch_attempt.go runs one
 //     transaction, and batch_errors.go decides whether to bisect, retry or stop after a failure.
 //   - steps.go and result.go have what the two share.
+//   - group.go lets the inbox's external calls share statements.
 //
 // The package has no SQL and does not know what a handler does. It may import package store and its own subpackage
 // gate, but neither database/sql, package txscope nor an implementation of store.

@@ -46,7 +46,7 @@ func (o Outcome) String() string {
 type Result struct {
 	Outcome Outcome
 
-	// ClaimedAt is when the key was claimed, if Outcome is Executed or Replayed.
+	// ClaimedAt is when the key was claimed, if Outcome is Executed or Replayed. It is zero if a Group has claimed it.
 	ClaimedAt time.Time
 
 	// Err is nil if, and only if, Outcome is Executed or Replayed.

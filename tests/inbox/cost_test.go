@@ -28,8 +28,9 @@ type queryRecorder struct {
 	dsn     string
 	queries list[statement]
 
-	// beforeExec can delay or fail the other statements. It may be nil.
-	beforeExec func(query string) error
+	// beforeQuery can delay or fail a query, and beforeExec the other statements. They may be nil.
+	beforeQuery func(statement) error
+	beforeExec  func(query string) error
 }
 
 func (r *queryRecorder) Driver() driver.Driver { return r.driver }
@@ -70,6 +71,11 @@ func (c recordedConn) QueryContext(ctx context.Context, query string, args []dri
 		recorded.args = append(recorded.args, arg.Value)
 	}
 	c.recorder.queries.add(recorded)
+	if c.recorder.beforeQuery != nil {
+		if err := c.recorder.beforeQuery(recorded); err != nil {
+			return nil, err
+		}
+	}
 	return c.contextConn.QueryContext(ctx, query, args)
 }
 

@@ -3,12 +3,14 @@
 package inbox_test
 
 import (
+	"context"
 	"net/url"
 	"os"
 	"regexp"
 	"strings"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
@@ -56,6 +58,38 @@ func TestWritesReachThePromotedStandby(t *testing.T) {
 	requireEqual(t, "new orders", int(onStandby.count("orders")-onPrimary.count("orders")), ordersPerDriver*len(postgresDrivers))
 }
 
+// The switchover happens while every worker is in a call, so their completions meet the read-only server together.
+func TestBacklogOfCallsSurvivesASwitchover(t *testing.T) {
+	t.Parallel()
+	const workers = 8
+	primary := testpg.Start(t, map[string]string{"synchronous_commit": "on"})
+	onPrimary := newAppOn(t, primary.DSN("postgres"), setup{})
+	onPrimary.migrate()
+	standby := testpg.StartStandby(t, primary)
+	onStandby := connect(t, standby.DSN("postgres"), setup{})
+	config := inbox.Config{Workers: workers, MaxAttempts: 1, Backoff: constantBackoff(0), PollInterval: frequently}
+	worker := connect(t, failoverDSN(t, primary, standby), setup{inbox: config})
+	together := newGate(t)
+	worker.handleCalls(func(context.Context, inbox.Message) { together.pass() })
+	ids := onPrimary.addBacklog(5 * workers)
+	worker.start()
+	for range workers {
+		receive(t, together.arrived)
+	}
+
+	onPrimary.exec("ALTER SYSTEM SET default_transaction_read_only = on")
+	onPrimary.exec("SELECT pg_reload_conf()")
+	worker.waitForCondition("current_setting('transaction_read_only') = 'on'")
+	onStandby.waitForCondition("count(*) = ? FROM idempotency_keys_inbox WHERE running", workers)
+	onStandby.exec("SELECT pg_promote()")
+	together.open()
+
+	onStandby.waitUntilNonePending()
+	onStandby.requireKeys(ids...)
+	onStandby.requireEmpty()
+	onPrimary.requireKeys()
+}
+
 // failoverDSN returns the manual's DSN, with the addresses and the account of two servers.
 func failoverDSN(t *testing.T, primary, standby *pgserver.Server) string {
 	t.Helper()
@@ -70,12 +104,4 @@ func failoverDSN(t *testing.T, primary, standby *pgserver.Server) string {
 	second, err := url.Parse(standby.DSN("postgres"))
 	requireNoError(t, err)
 	return strings.NewReplacer("user:password", first.User.String(), "db1:5432", first.Host, "db2:5432", second.Host, "/shop", "/postgres").Replace(printed)
-}
-
-func (a *app) waitForCondition(condition string, args ...any) {
-	a.t.Helper()
-	eventually(a.t, condition, func() (holds bool) {
-		requireNoError(a.t, a.db.Raw("SELECT "+condition, args...).Scan(&holds).Error)
-		return holds
-	})
 }

@@ -445,6 +445,14 @@ func (a *app) waitUntilNonePending() {
 	eventually(a.t, "no message is pending", func() bool { return a.stats().Pending == 0 })
 }
 
+func (a *app) waitForCondition(condition string, args ...any) {
+	a.t.Helper()
+	eventually(a.t, condition, func() (holds bool) {
+		requireNoError(a.t, a.db.Raw("SELECT "+condition, args...).Scan(&holds).Error)
+		return holds
+	})
+}
+
 func inBackground[T any](fn func() T) <-chan T {
 	result := make(chan T, 1)
 	go func() { result <- fn() }()
