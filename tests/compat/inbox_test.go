@@ -4,11 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/url"
 	"strconv"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/plugin/dbresolver"
@@ -16,6 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -67,17 +72,97 @@ func processMessages(t *testing.T, db *gorm.DB, dsn string) {
 	}
 	clients.Wait()
 
+	awaitEmptyInbox(t, in)
+	requireQuery(t, connect(t, dsn), "true", fmt.Sprintf("SELECT count(*) = %[1]d AND count(DISTINCT event) = %[1]d FROM orders", events))
+}
+
+func awaitEmptyInbox(t *testing.T, in *inbox.Inbox) {
+	t.Helper()
 	for deadline := time.Now().Add(longTimeout); ; time.Sleep(10 * time.Millisecond) {
-		stats, err := in.Stats(ctx)
+		stats, err := in.Stats(t.Context())
 		requireNoError(t, err)
 		if stats == (inbox.Stats{}) {
-			break
+			return
 		}
 		if time.Now().After(deadline) {
 			t.Fatalf("got %+v, want an empty inbox", stats)
 		}
 	}
-	requireQuery(t, connect(t, dsn), "true", fmt.Sprintf("SELECT count(*) = %[1]d AND count(DISTINCT event) = %[1]d FROM orders", events))
+}
+
+const backlogOfCalls = 24
+
+// processCalls processes a backlog of external calls that return no function. Each has only one attempt.
+func processCalls(t *testing.T, db *gorm.DB) {
+	t.Helper()
+	in, err := inbox.New(db, inbox.Config{Workers: 8, MaxAttempts: 1, Timeout: time.Hour})
+	requireNoError(t, err)
+	var called sync.Map
+	in.HandleExternal("calls", func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+		if _, repeated := called.LoadOrStore(m.ID, true); repeated || string(m.Body) != "\x00\xff"+m.ID {
+			t.Errorf("message %q has the body %q, or is repeated", m.ID, m.Body)
+		}
+		return nil, nil
+	})
+	for n := range backlogOfCalls {
+		id := fmt.Sprint(`größe '\" `, n)
+		requireNoError(t, in.Add(db, inbox.Message{Source: "calls", ID: id, Body: []byte("\x00\xff" + id)}))
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	var worker sync.WaitGroup
+	defer worker.Wait()
+	defer stop()
+	worker.Go(func() { _ = in.Run(ctx) })
+	awaitEmptyInbox(t, in)
+}
+
+// requireSharedStatements makes the tables reject the single statements, which would otherwise hide a failing shared one.
+func requireSharedStatements(t *testing.T, db *gorm.DB, dsn string) {
+	t.Helper()
+	const isShared = "current_query() ~ 'json_to_recordset'"
+	direct := connect(t, dsn)
+	execute(t, direct, "ALTER TABLE idempotency_keys ADD CHECK ("+isShared+") NOT VALID")
+	execute(t, direct, "ALTER TABLE idempotency_keys_inbox ADD CHECK (NOT running OR "+isShared+")")
+	processCalls(t, db)
+	requireQuery(t, direct, strconv.Itoa(backlogOfCalls), "SELECT count(*) FROM idempotency_keys WHERE event_id LIKE 'größe%'")
+}
+
+func TestInboxSharesStatementsOnEveryDriver(t *testing.T) {
+	t.Parallel()
+	for _, d := range drivers {
+		t.Run(d.name, func(t *testing.T) {
+			t.Parallel()
+			dsn := inboxDSN(t)
+			db := open(t, d.dialector(dsn), gorm.Config{})
+			requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+			requireSharedStatements(t, db, dsn)
+		})
+	}
+}
+
+// lib/pq reports a lost reply as driver.ErrBadConn, after which a pool repeats the statement.
+func TestLostSharedReservationCostsNoAttemptOnLibpq(t *testing.T) {
+	t.Parallel()
+	dsn := inboxDSN(t)
+	config, err := pgconn.ParseConfig(dsn)
+	requireNoError(t, err)
+	proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
+	requireNoError(t, err)
+	t.Cleanup(func() { _ = proxy.Close() })
+	var wasCut atomic.Bool
+	proxy.Follow(func(query string) faultproxy.Fault {
+		if strings.Contains(query, "run_at = given.until") && !wasCut.Swap(true) {
+			return faultproxy.CutAfter
+		}
+		return faultproxy.None
+	})
+	proxied := fmt.Sprintf("postgres://%s@127.0.0.1:%d/%s?sslmode=disable", url.UserPassword(config.User, config.Password), proxy.Port(), config.Database)
+	db := open(t, libpqBinary.dialector(proxied), gorm.Config{})
+	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+	processCalls(t, db)
+	if !wasCut.Load() {
+		t.Error("no reply was lost")
+	}
 }
 
 // The drivers are in the modes that docs/reference/databases.md requires for transaction mode.
@@ -91,6 +176,7 @@ func TestInboxBehindPgBouncer(t *testing.T) {
 			db := open(t, d.dialector(startBouncer(t, direct, "transaction", 2)), gorm.Config{})
 			requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 			processMessages(t, db, direct)
+			requireSharedStatements(t, db, direct)
 		})
 	}
 }
@@ -106,6 +192,7 @@ func TestInboxWithResolver(t *testing.T) {
 			db := openWithOrders(t, dsn, gorm.Config{PrepareStmt: prepared})
 			requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Replicas: []gorm.Dialector{postgres.Open(replica)}})))
 			processMessages(t, db, dsn)
+			requireSharedStatements(t, db, dsn)
 		})
 	}
 }

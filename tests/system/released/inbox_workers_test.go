@@ -45,6 +45,40 @@ func TestMessagesAreProcessedOnceAcrossVersions(t *testing.T) {
 	}, "inbox")
 }
 
+// The current code can commit the keys of such calls together. Each version must find the keys of the other.
+func TestCallsWithoutAFunctionRunOnceAcrossVersions(t *testing.T) {
+	eachRelease(t, func(t *testing.T, release, current process) {
+		const (
+			idsPerRound = 100
+			minCalls    = 20
+		)
+		current.cli("migrate", "up", "--inbox")
+		var releaseCalls, currentCalls lineCounter
+		stopRelease := release.startInboxWorkers(&releaseCalls)
+		stopCurrent := current.startInboxWorkers(&currentCalls)
+
+		deadline := time.Now().Add(2 * time.Minute)
+		messages := 0
+		for min(releaseCalls.Load(), currentCalls.Load()) < minCalls {
+			args := []string{"inbox", "notify"}
+			for range idsPerRound {
+				messages++
+				args = append(args, fmt.Sprint(messages))
+			}
+			for _, adder := range []process{release, current} { // The second adds duplicates.
+				adder.run(args...)
+				current.db.awaitEmptyInbox(t, deadline)
+			}
+		}
+		stopRelease()
+		stopCurrent()
+		calls := int(releaseCalls.Load() + currentCalls.Load())
+		if keys := current.db.count(t, "idempotency_keys"); calls != messages || keys != messages {
+			t.Errorf("got %d calls and %d keys, want %d of each", calls, keys, messages)
+		}
+	}, "inbox")
+}
+
 // startInboxWorkers processes messages in the background until stop is called.
 func (p process) startInboxWorkers(attempts io.Writer) (stop func()) {
 	p.t.Helper()

@@ -54,6 +54,8 @@ type inboxStorm struct {
 	observer *observer
 	// timelyFor is how long the runs of a new change count as timely.
 	timelyFor time.Duration
+	// notices counts the keys of noticeSource.
+	notices int
 	// orderedMessages counts the committed changes, and timelyRuns the runs that checkOverlap has compared.
 	orderedMessages int
 	timelyRuns      int

@@ -142,6 +142,7 @@ func (s *inboxStorm) report() error {
 	fmt.Println("Messages with an ordering key:", s.orderedMessages)
 	fmt.Println("Runs of their handlers:", len(s.observer.runs))
 	fmt.Println("Timely runs among those:", s.timelyRuns)
+	fmt.Println("Ordered calls that returned no function:", s.notices)
 	fmt.Println("Time to empty the inbox:", s.drainTime.Round(time.Second))
 	return s.verdict()
 }

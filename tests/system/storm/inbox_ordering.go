@@ -4,6 +4,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -12,6 +13,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -28,7 +30,9 @@ const (
 	// postingSource uses Handle, and exportSource uses HandleExternal.
 	postingSource = "posting"
 	exportSource  = "export"
-	observerPath  = "/observer"
+	// noticeSource has external calls that return no function, so that their keys can commit together. They write no entry.
+	noticeSource = "notice"
+	observerPath = "/observer"
 
 	producers = 4
 	// lockedEntities is the number of a source's entities that the producers lock. They use one more without a lock.
@@ -48,7 +52,7 @@ const (
 	timelyUnderFaults = min(attemptTimeout-maxJump, time.Second)
 )
 
-var orderedSources = []string{postingSource, exportSource}
+var orderedSources = []string{postingSource, exportSource, noticeSource}
 
 // orderingTables have the producers' entities and changes, and the handlers' entries.
 const orderingTables = `
@@ -94,6 +98,10 @@ func (s *shop) handleChanges() {
 	}, ignoreWhiteSpace)
 	s.inbox.HandleExternal(exportSource, func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
 		return s.applyChange(m)
+	}, ignoreWhiteSpace)
+	s.inbox.HandleExternal(noticeSource, func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+		_, err := s.applyChange(m)
+		return nil, err
 	}, ignoreWhiteSpace)
 }
 
@@ -148,6 +156,7 @@ type observedRun struct {
 
 	token        string
 	began, ended time.Duration
+	succeeded    bool
 }
 
 func (r *observedRun) isTimely() bool { return r.ended < r.TimelyUntil }
@@ -170,6 +179,7 @@ func (o *observer) ServeHTTP(response http.ResponseWriter, request *http.Request
 		response.WriteHeader(http.StatusUnprocessableEntity)
 		return
 	}
+	run.succeeded = true
 	_, _ = io.WriteString(response, run.token)
 }
 
@@ -425,12 +435,15 @@ type entry struct {
 func (s *inboxStorm) checkOrdering(db *gorm.DB) error {
 	var changes []change
 	var entries []entry
+	var noticeKeys []string
 	changesErr := db.Raw(`SELECT event, entity, number FROM changes ORDER BY number`).Scan(&changes).Error
 	entriesErr := db.Raw(`SELECT event, token, predecessors FROM entries`).Scan(&entries).Error
-	if err := errors.Join(changesErr, entriesErr); err != nil {
+	keysErr := db.Raw(`SELECT event_id FROM idempotency_keys WHERE source = ?`, noticeSource).Scan(&noticeKeys).Error
+	if err := errors.Join(changesErr, entriesErr, keysErr); err != nil {
 		return err
 	}
 	s.orderedMessages = len(changes)
+	s.notices = len(noticeKeys)
 
 	changesByEvent := groupBy(changes, func(c change) string { return c.Event })
 	entriesByEvent := groupBy(entries, func(e entry) string { return e.Event })
@@ -440,8 +453,12 @@ func (s *inboxStorm) checkOrdering(db *gorm.DB) error {
 			s.violated("%s: it has run, although its producer has rolled back", event)
 		}
 	}
-	for _, sequence := range groupBy(changes, func(c change) string { return c.Entity }) {
-		s.checkSequence(sequence, entriesByEvent, runsByEvent)
+	for name, sequence := range groupBy(changes, func(c change) string { return c.Entity }) {
+		if strings.HasPrefix(name, noticeSource) {
+			s.checkNotices(sequence, noticeKeys, runsByEvent)
+		} else {
+			s.checkSequence(sequence, entriesByEvent, runsByEvent)
+		}
 	}
 	for _, runs := range groupBy(s.observer.runs, func(r *observedRun) string { return r.Entity }) {
 		s.checkOverlap(runs)
@@ -467,14 +484,34 @@ func (s *inboxStorm) checkSequence(sequence []change, entries map[string][]entry
 			s.violated("%s: its entry belongs to none of its runs", c.Event)
 			continue
 		}
-		first := runs[c.Event][0]
-		if hasOvertaken := predecessor != nil && first.began < predecessor.ended; hasOvertaken {
-			s.violated("%v has overtaken %v", first, predecessor)
-		}
+		s.checkFollows(runs[c.Event][0], predecessor)
 		if written.Predecessors != c.Number {
 			s.violated("%s: its handler has seen %d entries of the entity, want %d", c.Event, written.Predecessors, c.Number)
 		}
 		predecessor = runs[c.Event][committed]
+	}
+}
+
+// checkNotices is checkSequence for changes without entries. Any successful run may be the one that has committed.
+func (s *inboxStorm) checkNotices(sequence []change, keys []string, runs map[string][]*observedRun) {
+	var predecessor *observedRun
+	for _, c := range sequence {
+		successes := slices.DeleteFunc(slices.Clone(runs[c.Event]), func(r *observedRun) bool { return !r.succeeded })
+		if len(successes) == 0 || !slices.Contains(keys, c.Event) {
+			s.violated("%s: it lacks a successful run or a key", c.Event)
+			continue
+		}
+		if c.Number != unordered {
+			s.checkFollows(runs[c.Event][0], predecessor)
+			predecessor = slices.MinFunc(successes, func(a, b *observedRun) int { return cmp.Compare(a.ended, b.ended) })
+		}
+	}
+}
+
+// checkFollows takes a nil predecessor for the first change of an entity.
+func (s *inboxStorm) checkFollows(run, predecessor *observedRun) {
+	if hasOvertaken := predecessor != nil && run.began < predecessor.ended; hasOvertaken {
+		s.violated("%v has overtaken %v", run, predecessor)
 	}
 }
 

@@ -38,6 +38,8 @@ func useInbox(ctx context.Context, c client, command string, args []string) erro
 	switch command {
 	case "add":
 		return app.add(args)
+	case "notify":
+		return app.addNotices(args)
 	case "run":
 		app.finish = attemptEndings[args[0]]
 		return app.inbox.RunOnce(ctx)
@@ -84,7 +86,7 @@ var attemptEndings = map[string]func() error{
 	},
 }
 
-// inboxApp has one handler of each kind: Handle, HandleExternal and Webhook.
+// inboxApp has handlers of each kind: Handle, HandleExternal and Webhook.
 type inboxApp struct {
 	db       *gorm.DB
 	inbox    *inbox.Inbox
@@ -103,6 +105,7 @@ func newInboxApp(db *gorm.DB, config inbox.Config) (*inboxApp, error) {
 	wait := idempotency.WithWait(30 * time.Second) // The server may still be rolling back a killed worker's claim.
 	in.Handle("orders", app.handleMessage, wait)
 	in.HandleExternal("emails", app.callService, wait)
+	in.HandleExternal("notices", sendNotice, wait)
 	app.endpoint = in.Webhook(newSender(), app.handleEvent, wait)
 	return app, nil
 }
@@ -113,6 +116,22 @@ func (app *inboxApp) handleMessage(tx *gorm.DB, message inbox.Message) error {
 
 func (app *inboxApp) callService(_ context.Context, key string, message inbox.Message) (func(*gorm.DB) error, error) {
 	return func(tx *gorm.DB) error { return app.attempt(tx, message, describeMessage(message)+", key "+key) }, nil
+}
+
+// sendNotice is a call that returns no function. It prints a line.
+func sendNotice(_ context.Context, _ string, message inbox.Message) (func(*gorm.DB) error, error) {
+	_, err := fmt.Fprintln(os.Stdout, message.ID)
+	return nil, err
+}
+
+// addNotices uses one transaction, so that workers find a backlog.
+func (app *inboxApp) addNotices(ids []string) error {
+	return app.db.Transaction(func(tx *gorm.DB) (err error) {
+		for _, id := range ids {
+			err = errors.Join(err, app.inbox.Add(tx, inbox.Message{Source: "notices", ID: id, Body: []byte(id)}))
+		}
+		return err
+	})
 }
 
 func (app *inboxApp) handleEvent(tx *gorm.DB, e webhook.Event) error {
