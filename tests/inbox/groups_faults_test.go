@@ -270,9 +270,8 @@ func TestReservationThatCommitsAfterItsErrorCostsNoAttempt(t *testing.T) {
 			if !strings.Contains(s.query, sharedReservation) {
 				return nil
 			}
-			_, err := late.Statement.ConnPool.ExecContext(t.Context(), s.query, s.args...)
-			sent <- struct{}{}
-			return cmp.Or(err, io.ErrUnexpectedEOF)
+			defer func() { sent <- struct{}{} }()
+			return s.runWithLostReply(late)
 		}
 		worker.Handle(jobs, storeMessage)
 		a.add("a")
@@ -283,6 +282,36 @@ func TestReservationThatCommitsAfterItsErrorCostsNoAttempt(t *testing.T) {
 		requireNoError(t, receive(t, finished))
 		a.requireOrders("a")
 	}, testdb.PostgreSQL)
+}
+
+// The completion holds the key until the message's own claim has found it in flight, which takes two INSERTs.
+func TestCallWithoutAWaitOutlastsItsCancelledCompletion(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		late := a.db.Begin()
+		defer late.Rollback()
+		worker, recorder := a.recording(inbox.Config{})
+		var claims atomic.Int64
+		recorder.beforeQuery = func(s statement) error {
+			if strings.Contains(s.query, sharedCompletion) {
+				return s.runWithLostReply(late)
+			}
+			if strings.HasPrefix(s.query, "INSERT") && claims.Add(1) == 3 {
+				late.Rollback()
+			}
+			return nil
+		}
+		worker.handleCalls(nil, idempotency.WithWait(0))
+		a.add("a")
+		worker.runOnce()
+		a.requireKeys("a")
+	}, testdb.PostgreSQL)
+}
+
+func (s statement) runWithLostReply(tx *gorm.DB) error {
+	_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, s.query, s.args...)
+	return cmp.Or(err, io.ErrUnexpectedEOF)
 }
 
 func TestEachKindOfFailedGroupIsLoggedOnce(t *testing.T) {
