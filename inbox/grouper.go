@@ -65,7 +65,7 @@ func (g *grouper[Member, Result]) join(ctx context.Context, member Member) (Resu
 		select {
 		case <-own.done:
 		case <-ctx.Done():
-			return none, errNoResult
+			return none, store.WithContextError(ctx, errNoResult)
 		}
 	}
 	if own.err != nil {

@@ -159,7 +159,7 @@ func (a *attempt) scheduleAfter(failure outcome) store.Schedule {
 func (a *attempt) isBlameless(err error) bool {
 	progress := a.currentProgress()
 	switch {
-	case errors.Is(err, errNotStarted):
+	case errors.Is(err, errNotStarted), errors.Is(err, errTimeout) && progress.groupFailed:
 		return true
 	case errors.Is(err, errUnreadable):
 		return isOutage(err)

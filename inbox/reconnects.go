@@ -6,7 +6,8 @@ import (
 )
 
 // By default, database/sql keeps two idle connections. Workers return theirs between statements, so the pool keeps closing
-// and opening them, which can triple the database's load. The pool belongs to the application, so Run only warns of that.
+// and opening them, which can triple the database's load. The pool belongs to the application, so Run warns of that. It also
+// stops sharing statements, because the members of a group return their connections together, and the pool would close more.
 
 const (
 	// A pool keeps reconnecting if it closes connections on reconnectLimit occasions within reconnectPeriod. Counting
@@ -45,9 +46,10 @@ func (r *reconnectDetector) observe(stats sql.DBStats, now time.Time) bool {
 	return true
 }
 
-func (d *dispatcher) warnOfReconnects() {
+func (d *dispatcher) watchPool() {
 	pool, hasStats := d.in.executor().Pool.(interface{ Stats() sql.DBStats })
 	if hasStats && d.reconnects.observe(pool.Stats(), time.Now()) {
+		d.in.canGroup.Store(false)
 		d.in.db.Logger.Warn(d.ctx, "inbox: the connection pool keeps closing and reopening connections, which slows the workers and the database; "+
 			"on the *sql.DB from gormDB.DB(), raise SetMaxIdleConns to the number of connections that the workers and your other queries use together")
 	}

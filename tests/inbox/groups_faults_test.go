@@ -95,7 +95,7 @@ func runWithBadMember(t *testing.T, fault memberFault) bool {
 	recorded, recorder := a.recording(inbox.Config{})
 	worker, observed := recorded.observing(inbox.Config{Workers: len(good) + 1, MaxAttempts: 1})
 	together := newGate(t)
-	called := worker.handleCalls(func(context.Context, inbox.Message) { together.pass() }, idempotency.WithWait(0))
+	called := worker.handleCalls(func(context.Context, inbox.Message) { together.pass() })
 	a.add(slices.Concat(good[:4], []string{"bad"}, good[4:])...)
 	a.exec(cmp.Or(fault.schema, "SELECT"))
 
@@ -312,6 +312,43 @@ func TestCallWithoutAWaitOutlastsItsCancelledCompletion(t *testing.T) {
 func (s statement) runWithLostReply(tx *gorm.DB) error {
 	_, err := tx.Statement.ConnPool.ExecContext(tx.Statement.Context, s.query, s.args...)
 	return cmp.Or(err, io.ErrUnexpectedEOF)
+}
+
+func TestShutdownDoesNotWaitForALostReservation(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		worker, link := a.overFaultyLink(inbox.Config{ShutdownTimeout: time.Hour})
+		var reservations atomic.Int64
+		link.Follow(func(query string) faultproxy.Fault {
+			if strings.Contains(query, "attempts + 1") {
+				reservations.Add(1)
+				return faultproxy.CutBefore
+			}
+			return faultproxy.None
+		})
+		worker.Handle(jobs, storeMessage)
+		a.add("a")
+		stop := worker.start()
+		eventually(t, "the shared and the single reservation have failed", func() bool { return reservations.Load() >= 2 })
+		requireNoError(t, stop())
+		a.requireCounts(1, 0)
+	}, testdb.PostgreSQL)
+}
+
+func TestTimeoutAfterABlockedCompletionCostsNoAttempt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{Timeout: 4 * time.Second, MaxAttempts: 1}})
+		holder := a.db.Begin()
+		defer holder.Rollback()
+		requireNoError(t, holder.Exec("LOCK idempotency_keys IN SHARE MODE").Error)
+		a.handleCalls(nil)
+		a.add("a")
+		a.runOnce()
+		a.requireCounts(1, 0)
+		a.requireLogged("(no reply within 1s)", 1)
+	}, testdb.PostgreSQL)
 }
 
 func TestEachKindOfFailedGroupIsLoggedOnce(t *testing.T) {

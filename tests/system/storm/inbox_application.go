@@ -77,6 +77,13 @@ func runInboxWorker(target *database, dsn, bug, bankURL, hangingBankURL string) 
 }
 
 func runShop(app *application, bankURL, hangingBankURL string, timeout time.Duration) error {
+	pool, err := app.db.DB()
+	if err != nil {
+		return err
+	}
+	if keepsSharing := rand.IntN(2) == 0; keepsSharing { // Workers stop sharing statements if their pool keeps reconnecting.
+		pool.SetMaxIdleConns(16)
+	}
 	in, err := inbox.New(app.db, inbox.Config{
 		MaxAttempts:     maxAttempts,
 		Backoff:         func(attempt int) time.Duration { return time.Duration(attempt*attempt) * 10 * time.Millisecond },
