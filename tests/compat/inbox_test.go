@@ -15,6 +15,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 	"gorm.io/plugin/dbresolver"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -116,15 +117,25 @@ func processCalls(t *testing.T, db *gorm.DB) {
 	awaitEmptyInbox(t, in)
 }
 
-// requireSharedStatements makes the tables reject the single statements, which would otherwise hide a failing shared one.
+// requireSharedStatements makes the table reject a single claim, so that the test fails if nothing is shared.
 func requireSharedStatements(t *testing.T, db *gorm.DB, dsn string) {
 	t.Helper()
-	const isShared = "current_query() ~ 'json_to_recordset'"
 	direct := connect(t, dsn)
-	execute(t, direct, "ALTER TABLE idempotency_keys ADD CHECK ("+isShared+") NOT VALID")
-	execute(t, direct, "ALTER TABLE idempotency_keys_inbox ADD CHECK (NOT running OR "+isShared+")")
-	processCalls(t, db)
+	execute(t, direct, "ALTER TABLE idempotency_keys ADD CHECK (current_query() ~ 'json_to_recordset') NOT VALID")
+	processCalls(t, db.Session(&gorm.Session{Logger: rejectGroupWarnings{Interface: db.Logger, t: t}}))
 	requireQuery(t, direct, strconv.Itoa(backlogOfCalls), "SELECT count(*) FROM idempotency_keys WHERE event_id LIKE 'größe%'")
+}
+
+type rejectGroupWarnings struct {
+	logger.Interface
+
+	t *testing.T
+}
+
+func (l rejectGroupWarnings) Warn(_ context.Context, format string, args ...any) {
+	if strings.Contains(format, "workers share") {
+		l.t.Errorf(format, args...)
+	}
 }
 
 func TestInboxSharesStatementsOnEveryDriver(t *testing.T) {
@@ -151,7 +162,7 @@ func TestLostSharedReservationCostsNoAttemptOnLibpq(t *testing.T) {
 	t.Cleanup(func() { _ = proxy.Close() })
 	var wasCut atomic.Bool
 	proxy.Follow(func(query string) faultproxy.Fault {
-		if strings.Contains(query, "run_at = given.until") && !wasCut.Swap(true) {
+		if strings.Contains(query, "attempts + 1") && !wasCut.Swap(true) {
 			return faultproxy.CutAfter
 		}
 		return faultproxy.None

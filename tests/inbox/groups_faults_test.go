@@ -238,7 +238,7 @@ func TestLostSharedStatementCostsNoAttemptOrCall(t *testing.T) {
 			var releases atomic.Int64
 			link.Follow(func(query string) faultproxy.Fault {
 				switch {
-				case strings.Contains(query, anyShared):
+				case strings.Contains(query, anyShared), strings.Contains(query, sharedReservation):
 					return fault
 				case strings.Contains(query, "attempts - 1") && releases.Add(1) <= 3:
 					return faultproxy.CutBefore

@@ -1,5 +1,5 @@
 // These are the tests of package inbox, and of webhook.Accept and webhook.Process. They use only the public API, except
-// that they edit rows to make time pass.
+// that they edit rows to make time pass, and that the test of plans calls the store.
 package inbox_test
 
 import (
