@@ -88,7 +88,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	want := map[string]int{
 		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "throughput": 9, "round-trips": 7, "duplicates": 8,
 		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
-		"inbox": 4, "inbox-river": 6, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-memory": 3,
+		"inbox": 4, "inbox-river": 9, "inbox-river-network": 9, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-memory": 3,
 		"inbox-snapshot": 2, "inbox-processes": 1, "inbox-drain-round-trips": 3,
 		"inbox-ordering": 4, "inbox-sequence": 4, "earlier-id": 9,
 		"queue": 1, "allocations": 1, "storage": 4,

@@ -86,7 +86,7 @@ func newCluster(s *fixture) (*cluster, error) {
 }
 
 // reservationTracer counts the statements that try to reserve a message, including those that lose it to another inbox.
-// Each worker reserves its own message before reading it, so that a payload that crashes its reader uses up its attempts.
+// A statement that several messages share counts once.
 type reservationTracer struct{ sent atomic.Int64 }
 
 // TraceQueryStart implements pgx.QueryTracer, which covers both Exec and Query.

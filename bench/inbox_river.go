@@ -27,25 +27,30 @@ type jobQueue interface {
 // job, because the startup of a River client would be a large part of a short round.
 type drainFunc func(s *fixture, q jobQueue, jobs int) (float64, error)
 
+// riverWorkload is a kind of job, with the numbers of workers at which it is compared.
+type riverWorkload struct {
+	name    string
+	drain   drainFunc
+	workers []int
+}
+
+var riverWorkloads = []riverWorkload{
+	{name: "handler", drain: (*fixture).drainWithHandlers, workers: []int{1, 4, 16, 100}},
+	{name: "instant call", drain: callsOf(0), workers: []int{1, 4, 16, 100}},
+	{name: "call of 20 ms", drain: callsOf(20 * time.Millisecond), workers: []int{100}},
+}
+
 // inboxAndRiver compares the rates at which the inbox and River process a backlog. Each row has its own database.
-func (b *bench) inboxAndRiver() (*table, error) {
-	t := &table{Title: fmt.Sprintf("A backlog of %s messages", thousands(b.riverBacklog())), Columns: []string{
+func (b *bench) inboxAndRiver(c condition) (*table, error) {
+	t := &table{Title: "The inbox and River with a backlog: " + c.name, Columns: []string{
 		"inbox, messages/s", "River, messages/s", "inbox ÷ River",
 	}}
-	kinds := []struct {
-		name  string
-		drain drainFunc
-	}{
-		{name: "handler", drain: (*fixture).drainWithHandlers},
-		{name: "external call", drain: (*fixture).drainWithCalls},
-	}
-	for _, kind := range kinds {
-		for _, workers := range []int{4, 16, 100} {
-			pooled := localDurable
-			pooled.connections = workers + spareConnections
-			err := b.forEachPostgres([]condition{pooled}, func(s *fixture) error {
-				cells, err := b.compareQueues(s, workers, kind.drain)
-				t.add(fmt.Sprintf("%s, %d workers", kind.name, workers), cells...)
+	for _, work := range riverWorkloads {
+		for _, workers := range work.workers {
+			c.connections = workers + spareConnections
+			err := b.forEachPostgres([]condition{c}, func(s *fixture) error {
+				cells, err := b.compareQueues(s, workers, work.drain)
+				t.add(fmt.Sprintf("%s × %d", work.name, workers), cells...)
 				return err
 			})
 			if err != nil {
@@ -56,8 +61,12 @@ func (b *bench) inboxAndRiver() (*table, error) {
 	return t, nil
 }
 
+func (b *bench) inboxAndRiverLocal() (*table, error) { return b.inboxAndRiver(localDurable) }
+
+func (b *bench) inboxAndRiverOnNetwork() (*table, error) { return b.inboxAndRiver(networkDurable) }
+
 // riverBacklog returns the number of messages per round in the comparison with River.
-func (s size) riverBacklog() int { return 20 * s.deliveries }
+func (s size) riverBacklog(workers int) int { return min(2*workers, 20) * s.deliveries }
 
 // compareQueues returns the inbox's rate, River's rate, and their ratio.
 func (b *bench) compareQueues(s *fixture, workers int, drain drainFunc) ([]spread, error) {
@@ -71,10 +80,10 @@ func (b *bench) compareQueues(s *fixture, workers int, drain drainFunc) ([]sprea
 	}
 	db := s.libraries[0].db
 	rateOf := func(q jobQueue) variant {
-		jobs := b.riverBacklog() / 4 // The warm-up needs no full backlog.
+		jobs := b.riverBacklog(workers) / 4 // The warm-up needs no full backlog.
 		return func() (float64, error) {
 			rate, err := drain(s, q, jobs)
-			jobs = b.riverBacklog()
+			jobs = b.riverBacklog(workers)
 			return rate, err
 		}
 	}
@@ -109,8 +118,12 @@ func (s *fixture) drainWithHandlers(q jobQueue, jobs int) (float64, error) {
 	return rate, checkFinished(q)
 }
 
-// drainWithCalls makes a call for each job, which returns immediately.
-func (s *fixture) drainWithCalls(q jobQueue, jobs int) (float64, error) {
+func callsOf(duration time.Duration) drainFunc {
+	return func(s *fixture, q jobQueue, jobs int) (float64, error) { return s.drainWithCalls(q, jobs, duration) }
+}
+
+// drainWithCalls makes a call of the given duration for each job.
+func (s *fixture) drainWithCalls(q jobQueue, jobs int, duration time.Duration) (float64, error) {
 	events := make([]string, jobs)
 	for i := range events {
 		events[i] = newEvent()
@@ -122,6 +135,7 @@ func (s *fixture) drainWithCalls(q jobQueue, jobs int) (float64, error) {
 	firstJob := sync.OnceValue(time.Now)
 	stop, err := q.startCalls(func(event string) {
 		firstJob()
+		time.Sleep(duration)
 		calls.record(event)
 	})
 	if err != nil {
