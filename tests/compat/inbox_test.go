@@ -132,9 +132,9 @@ type rejectGroupWarnings struct {
 	t *testing.T
 }
 
-func (l rejectGroupWarnings) Warn(_ context.Context, format string, args ...any) {
-	if strings.Contains(format, "workers share") {
-		l.t.Errorf(format, args...)
+func (l rejectGroupWarnings) Warn(_ context.Context, message string, args ...any) {
+	if strings.Contains(message, "workers share") {
+		l.t.Errorf(message, args...)
 	}
 }
 
