@@ -88,7 +88,8 @@ linters:
           files: ["${base-path}/internal/delivery/**", "!$test"]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/store/backends, desc: the protocol uses only the interfaces of package store}
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: the protocol is independent of what handlers do}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: &independent-protocol the protocol is independent of what handlers do}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/sharedtx, desc: *independent-protocol}
         delivery-without-sql:
           files: ["${base-path}/internal/delivery/**", "!${base-path}/internal/delivery/failurelog/**", "!$test"]
           deny:
@@ -96,22 +97,18 @@ linters:
         store-interfaces:
           files: ["${base-path}/internal/store/*.go", "!$test"]
           deny:
-            - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx, desc: only the store implementations may use sharedtx}
+            - {pkg: github.com/gorm-idempotency/idempotency/internal/sharedtx, desc: only the store implementations may use sharedtx}
         stores:
           files: ["${base-path}/internal/store/**", "!${base-path}/internal/store/storetest/**", "!$test"]
-          list-mode: lax
-          allow: [github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/delivery, desc: a store must not depend on its callers}
             - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a store must not depend on its callers}
         sharedtx:
-          files: ["${base-path}/internal/txscope/sharedtx/**", "!$test"]
-          list-mode: lax
-          allow: [github.com/gorm-idempotency/idempotency/internal/txscope/goroutine]
+          files: ["${base-path}/internal/sharedtx/**", "!$test"]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/txscope, desc: a shared transaction is independent of the handler that owns it}
         core:
-          files: ["${base-path}/internal/{delivery,store,txscope,sqlconn,canonjson}/**", "!${base-path}/internal/store/storetest/**", "!$test"]
+          files: ["${base-path}/internal/{delivery,store,txscope,sharedtx,goroutine,sqlconn,canonjson}/**", "!${base-path}/internal/store/storetest/**", "!$test"]
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency$, desc: the root package builds its results and errors from what these packages return}
             - {pkg: github.com/gorm-idempotency/idempotency/internal/tooling, desc: applications must not link the tooling}

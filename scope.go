@@ -9,10 +9,10 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // WithoutScope returns a context whose statements run outside the handler's transaction. Use it for a failure log that

@@ -8,10 +8,10 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/lineage"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // An escaped write may be a handler's work, but runs outside its transaction. If the handler is rolled back, the write

@@ -6,10 +6,10 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/lineage"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // A goroutine inherits the handler that started it. That is a guess: it may be a shared worker that also serves other

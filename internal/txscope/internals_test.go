@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 )
 
 // This test fails on a version of Go or GORM that the library does not support yet.

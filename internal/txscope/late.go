@@ -5,10 +5,10 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope/lineage"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // The next delivery retries a failed handler, including the work that it left running. A write that arrives after the

@@ -6,7 +6,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 )
 
 // originalContextKey is the key of the original context in a statement's context.

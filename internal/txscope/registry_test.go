@@ -10,7 +10,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/txscope/goroutine"
+	"github.com/gorm-idempotency/idempotency/internal/goroutine"
 )
 
 // The registry belongs to the whole process, so these tests do not run in parallel.

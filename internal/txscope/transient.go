@@ -9,9 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // failedStatements lists the statements of a handler that failed transiently and have not succeeded since.

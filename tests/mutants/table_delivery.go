@@ -176,7 +176,7 @@ var joinedMutants = []mutant{
 	},
 	{
 		name:  "joined-call-is-not-rolled-back",
-		file:  "internal/txscope/sharedtx/subtx_end.go",
+		file:  "internal/sharedtx/subtx_end.go",
 		old:   "s.t.rollbackWritesSince(index, func(author *Subtx) bool { return author.Within(s) })",
 		new:   "_ = index",
 		pkg:   "tests",
@@ -184,7 +184,7 @@ var joinedMutants = []mutant{
 	},
 	{
 		name:  "failed-savepoint-is-ignored",
-		file:  "internal/txscope/sharedtx/savepoint_sql.go",
+		file:  "internal/sharedtx/savepoint_sql.go",
 		old:   "if err != nil {\n\t\terr = store.MarkIfConnectionLost",
 		new:   "if false {\n\t\terr = store.MarkIfConnectionLost",
 		pkg:   "tests",

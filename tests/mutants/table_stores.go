@@ -4,7 +4,7 @@ package main
 var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "ended-transaction-is-still-used",
-		file:  "internal/txscope/sharedtx/statement.go",
+		file:  "internal/sharedtx/statement.go",
 		old:   "return t.Dialect.TxEnded(ctx, t.Conn)",
 		new:   "return ctx == nil",
 		pkg:   "tests/stores",
@@ -20,7 +20,7 @@ var mysqlAndSQLiteMutants = []mutant{
 	},
 	{
 		name:  "queued-write-misses-the-transaction-end",
-		file:  "internal/txscope/sharedtx/transaction.go",
+		file:  "internal/sharedtx/transaction.go",
 		old:   "t.writers = nil",
 		new:   "",
 		pkg:   "tests/stores",

@@ -22,7 +22,7 @@ var libraryPrefixes = []string{
 	"github.com/gorm-idempotency/idempotency/internal/store.",
 	"github.com/gorm-idempotency/idempotency/internal/store/",
 	"github.com/gorm-idempotency/idempotency/internal/txscope.",
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx.",
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx.",
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn.",
 }
 

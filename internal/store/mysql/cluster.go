@@ -7,11 +7,11 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // clusterQuery returns one row, with a store.Cluster in the column kind. It needs no privilege. It reads the variables

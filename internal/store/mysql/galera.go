@@ -8,12 +8,12 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/sharedtx"
 )
 
 // Galera rolls a transaction back if it blocks a replicated write or a schema change, and reports that to its current or

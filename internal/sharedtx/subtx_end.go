@@ -6,11 +6,11 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/goroutine"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/goroutine"
 )
 
 const (

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/goroutine"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/goroutine"
 )
 
 // The server's locks belong to the whole transaction, so nested transactions never block each other there. This file

@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/gorm-idempotency/idempotency/internal/goroutine"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
-	"github.com/gorm-idempotency/idempotency/internal/txscope/goroutine"
 )
 
 // Begin implements driver.Conn.
