@@ -37,8 +37,9 @@
 // # Limits
 //
 // A total that ends in "+" is a lower bound. Groups and text filters read 10,000 events at a time, and the page reports
-// where they stopped. The chart of processed events counts up to 10,000 per hour, or about 20,000 on Citus. The UI
-// shows the first 64 KiB of a response or a payload, and only the size of a binary payload.
+// where they stopped. The chart of processed events counts up to 10,000 per hour, or about 20,000 on Citus. On
+// PostgreSQL, that limit applies only to a day with 500,000 events or more. The UI shows
+// the first 64 KiB of a response or a payload, and only the size of a binary payload.
 package tickets
 
 import (

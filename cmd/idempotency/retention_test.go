@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
@@ -99,8 +101,9 @@ func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 		t.Fatal(err)
 	}
 	check := regexp.MustCompile(`(?m)^idempotency (list .*) \| grep -q (\w+)$`).FindStringSubmatch(string(manual))
-	if check == nil {
-		t.Fatal("docs/operations.md does not have the check")
+	query := regexp.MustCompile(`SELECT event_id FROM [^;]+`).FindString(string(manual))
+	if check == nil || query == "" {
+		t.Fatal("docs/operations.md does not have both checks")
 	}
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
@@ -122,6 +125,20 @@ func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 			if passes := strings.Contains(got.stdout, check[2]); passes != stage.passes {
 				t.Errorf("%s: the check passes: %t, want %t: %+v", stage.name, passes, stage.passes, got)
 			}
+			if testdb.Of(t).Has(testdb.PostgreSQL) && returnsRow(t, dsn, query) != stage.passes {
+				t.Errorf("%s: the query passes: %t, want %t", stage.name, !stage.passes, stage.passes)
+			}
 		}
 	})
+}
+
+// returnsRow reports whether a query of one column succeeds on PostgreSQL, and has a result.
+func returnsRow(t *testing.T, dsn, query string) bool {
+	t.Helper()
+	conn, err := pgx.Connect(t.Context(), dsn)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close(t.Context())
+	return conn.QueryRow(t.Context(), query).Scan(new(string)) == nil
 }

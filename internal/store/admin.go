@@ -193,6 +193,22 @@ type KeyPage struct {
 	SearchedBackTo time.Time
 }
 
+// SearchTimeoutError reports that [Admin.ListKeys] could not read even the first keys before a time.
+type SearchTimeoutError struct {
+	At  time.Time
+	Err error
+}
+
+func (e *SearchTimeoutError) Error() string { return e.Err.Error() + ". " + e.Advice() }
+
+func (e *SearchTimeoutError) Unwrap() error { return e.Err }
+
+// Advice reports how far the search got and what to do, without the text of the database's error.
+func (e *SearchTimeoutError) Advice() string {
+	return "The keys from before " + e.At.UTC().Format(time.RFC3339) + " could not be searched in time. " +
+		"Search for the start of an event ID, or rebuild the BRIN index: see docs/operations.md#rebuilding-the-brin-index"
+}
+
 // KeySummary is the part of a key's row that a list shows.
 type KeySummary struct {
 	Key       Key
@@ -230,7 +246,7 @@ type Backend struct {
 	TxStart     time.Time
 }
 
-// MaxKeysPerHour is the number of keys at which [Admin.CountByHour] stops counting those of an hour. It is approximate
+// MaxKeysPerHour is the number of keys at which [Admin.CountByHour] may stop counting those of an hour. It is approximate
 // for a table with shards, each of which has a part of the limit.
 const MaxKeysPerHour = 10_000
 

@@ -261,9 +261,9 @@ func componentCondition(filter store.Filter, args []any) (string, []any) {
 
 // cursorCondition returns the SQL condition for the rows that follow a cursor, and args with its parameters appended.
 func cursorCondition(c store.Cursor, timeColumn string, args []any) (string, []any) {
-	// The first comparison lets the planner use the index on the time column.
-	const format = `%[1]s <= $%[2]d::text::timestamptz
-  AND (%[1]s, source, event_id) < ($%[2]d::text::timestamptz, $%[3]d::text::jsonb #>> '{}', $%[4]d::text::jsonb #>> '{}')`
+	// The first comparison lets the planner use the index on the time column. A cast from text would run for every row.
+	const format = `%[1]s <= $%[2]d::timestamptz
+  AND (%[1]s, source, event_id) < ($%[2]d::timestamptz, $%[3]d::text::jsonb #>> '{}', $%[4]d::text::jsonb #>> '{}')`
 	condition := fmt.Sprintf(format, timeColumn, len(args)+1, len(args)+2, len(args)+3)
 	return condition, append(args, timeText(c.Time, farFuture), canonjson.ASCII(c.Key.Source), canonjson.ASCII(c.Key.EventID))
 }

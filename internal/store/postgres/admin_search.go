@@ -21,26 +21,32 @@ const (
 
 	// windowGrowth is the factor by which each time window of a search reaches further back than the previous one.
 	windowGrowth = 4
+
+	// recentAge is the age up to which a search always uses the BRIN index.
+	recentAge = time.Hour
+
+	// agePerWindow divides the age at which a search starts, to give its first window in the expiry index. Every window
+	// reads that whole index, so narrow ones would make no progress.
+	agePerWindow = 16
 )
 
 // ListKeys implements store.Admin. The table has indexes on the key and on the claim time, but none for substrings.
 func (a admin) ListKeys(ctx context.Context, filter store.Filter) (store.KeyPage, error) {
-	return bounded(ctx, a.db, func(q store.Querier) (store.KeyPage, error) {
-		if filter.Limit <= 0 {
-			return store.KeyPage{}, nil
-		}
-		if filter.MatchesAllKeys() {
-			return a.searchNewest(ctx, q, filter)
-		}
-		keys, conclusive, err := a.searchByPrefix(ctx, q, filter)
-		if err != nil {
-			return store.KeyPage{}, err
-		}
-		if conclusive {
-			return store.KeyPage{Keys: keys}, nil
-		}
-		return a.searchNewest(ctx, q, filter)
+	if filter.Limit <= 0 {
+		return store.KeyPage{}, nil
+	}
+	if filter.MatchesAllKeys() {
+		return a.searchByTime(ctx, filter)
+	}
+	var conclusive bool
+	keys, err := bounded(ctx, a.db, func(q store.Querier) (keys []store.KeySummary, err error) {
+		keys, conclusive, err = a.searchByPrefix(ctx, q, filter)
+		return keys, err
 	})
+	if err != nil || conclusive {
+		return store.KeyPage{Keys: keys}, err
+	}
+	return a.searchByTime(ctx, filter)
 }
 
 // searchByPrefix uses the primary key. Its result is inconclusive if too many keys have the prefix, or if none has.
@@ -65,7 +71,7 @@ func (a admin) searchByPrefix(ctx context.Context, q store.Querier, filter store
   LIMIT ` + strconv.Itoa(maxPrefixMatches+1) + `
 ), chosen AS (
   SELECT ` + summaryColumns(filter) + ` FROM ` + a.table.Quoted() + ` JOIN (SELECT source, event_id FROM near
-    WHERE claimed_at >= $3::text::timestamptz AND ` + afterCursor + ` AND ` + hasComponent + `
+    WHERE claimed_at >= $3::timestamptz AND ` + afterCursor + ` AND ` + hasComponent + `
     ` + newestKeysFirst + ` LIMIT $4::text::bigint) AS newest USING (source, event_id)
 )
 SELECT (SELECT count(*) FROM near), ` + summaryJSON + ` FROM (SELECT 1) AS one LEFT JOIN chosen ON true ` + newestKeysFirst
@@ -94,12 +100,40 @@ SELECT (SELECT count(*) FROM near), ` + summaryJSON + ` FROM (SELECT 1) AS one L
 	return keys, !tooMany && !mayBeSubstring, nil
 }
 
+// searchByTime chooses an index, as admin_plans.go explains. Both give the same keys.
+func (a admin) searchByTime(ctx context.Context, filter store.Filter) (store.KeyPage, error) {
+	search := func(index setting, firstReach time.Duration) (store.KeyPage, error) {
+		return bounded(ctx, a.db, func(q store.Querier) (store.KeyPage, error) {
+			if err := a.setPlan(ctx, q, index); err != nil {
+				return store.KeyPage{}, err
+			}
+			return a.searchNewest(ctx, q, filter, firstReach)
+		})
+	}
+	start := filter.Before.Time
+	if start.IsZero() || time.Since(start) <= recentAge {
+		return search(useBRIN, time.Minute)
+	}
+
+	isSlow, err := a.isBRINSlowAt(ctx, start)
+	if err != nil {
+		return store.KeyPage{}, err
+	}
+	if isSlow {
+		page, err := search(useExpiryIndex, time.Since(start)/agePerWindow)
+		if !timedOut(ctx, err) { // In a very large table, even a slow BRIN index can be the faster one.
+			return page, err
+		}
+	}
+	return search(useBRIN, time.Minute)
+}
+
 // searchNewest reads growing time windows, newest first, until the page is full or the budget is spent.
-func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.Filter) (store.KeyPage, error) {
+func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.Filter, firstReach time.Duration) (store.KeyPage, error) {
 	var budget searchBudget
 	var keys []store.KeySummary
 	window := filter
-	for reach := time.Minute; ; reach *= windowGrowth {
+	for reach := firstReach; ; reach *= windowGrowth {
 		queryStart := time.Now()
 		newest := filter.Before.Time
 		if newest.IsZero() || newest.After(queryStart) {
@@ -114,7 +148,12 @@ func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.F
 		window.Limit = filter.Limit - len(keys)
 
 		found, err := a.searchWindow(ctx, q, window)
-		if err != nil {
+		switch {
+		case timedOut(ctx, err) && reach > firstReach:
+			return store.KeyPage{Keys: keys, SearchedBackTo: window.Before.Time}, nil
+		case timedOut(ctx, err):
+			return store.KeyPage{}, &store.SearchTimeoutError{At: newest, Err: err}
+		case err != nil:
 			return store.KeyPage{}, err
 		}
 		keys = append(keys, found...)
@@ -132,13 +171,13 @@ func (a admin) searchNewest(ctx context.Context, q store.Querier, filter store.F
 	}
 }
 
-// searchWindow uses the index on the claim time, and matches the event ID as a substring.
+// searchWindow reads the keys of one period, and matches the event ID as a substring.
 func (a admin) searchWindow(ctx context.Context, q store.Querier, window store.Filter) ([]store.KeySummary, error) {
 	args := []any{timeText(window.Since, farPast), strconv.Itoa(window.Limit)}
 	afterCursor, args := cursorCondition(window.Before, "claimed_at", args)
 	hasComponent, args := componentCondition(window, args)
 	query := `SELECT ` + summaryJSON + ` FROM (SELECT ` + summaryColumns(window) + ` FROM ` + a.table.Quoted() + `
-  WHERE claimed_at >= $1::text::timestamptz AND ` + afterCursor + ` AND ` + hasComponent
+  WHERE claimed_at >= $1::timestamptz AND ` + afterCursor + ` AND ` + hasComponent
 	if window.Source != "" {
 		args = append(args, canonjson.ASCII(window.Source))
 		query += fmt.Sprintf(" AND source = ($%d::text::jsonb #>> '{}')", len(args))

@@ -179,34 +179,54 @@ func readStorage(ctx context.Context, q store.Querier, table store.Table) (store
 	return s, nil
 }
 
-// CountByHour implements store.Admin.
+// CountByHour implements store.Admin. It reads the whole day in one scan, because on a swept table, the scan for each
+// hour can read all later hours too. Only a day with too many keys is counted hour by hour, so that a burst does not
+// hide the other hours.
 func (a admin) CountByHour(ctx context.Context) (store.HourlyCounts, error) {
-	counts, err := bounded(ctx, a.db, func(q store.Querier) (store.HourlyCounts, error) {
-		now, err := readClock(ctx, q)
-		if err != nil {
-			return store.HourlyCounts{}, err
-		}
-		distributed, err := IsDistributed(ctx, q, a.table)
-		if err != nil {
-			return store.HourlyCounts{}, err
-		}
-		if distributed {
-			return a.countShardsByHour(ctx, q, now)
-		}
-		var encoded []byte
-		if err := forEachRow(ctx, q, scanInto(&encoded), hourlyQuery(a.table.Quoted(), now, store.MaxKeysPerHour)); err != nil {
-			return store.HourlyCounts{}, err
-		}
-		var groups []hourlyGroup
-		err = json.Unmarshal(encoded, &groups)
-		return sumHourlyGroups(groups), err
-	})
+	count := func(query countQuery, limit int64) (store.HourlyCounts, error) {
+		return bounded(ctx, a.db, func(q store.Querier) (store.HourlyCounts, error) { return a.countKeys(ctx, q, query, limit) })
+	}
+	counts, err := count(dailyQuery, maxKeysPerDay)
+	if hasTooManyKeys := len(counts.Capped) > 0 || timedOut(ctx, err); hasTooManyKeys {
+		counts, err = count(hourlyQuery, store.MaxKeysPerHour)
+	}
 	return counts, statementError("count the keys of each hour", err)
 }
 
-// countShardsByHour counts on each shard. To apply one limit, Citus would send that many rows from every shard to the
+// maxKeysPerDay is how many keys CountByHour reads in one scan. It is about twice the limit of all hours together, so
+// most hours of a busier day reach their own limit quickly.
+const maxKeysPerDay = 500_000
+
+// countQuery returns a query for a JSON array of hourlyGroup, for the 24 hours up to the current one.
+type countQuery func(relation string, now time.Time, limit int64) string
+
+func (a admin) countKeys(ctx context.Context, q store.Querier, query countQuery, limit int64) (store.HourlyCounts, error) {
+	now, err := readClock(ctx, q)
+	if err != nil {
+		return store.HourlyCounts{}, err
+	}
+	distributed, err := IsDistributed(ctx, q, a.table)
+	if err != nil {
+		return store.HourlyCounts{}, err
+	}
+	if distributed {
+		return a.countShards(ctx, q, query, now, limit)
+	}
+	if err := a.setPlan(ctx, q, useBRIN); err != nil {
+		return store.HourlyCounts{}, err
+	}
+	var encoded []byte
+	if err := forEachRow(ctx, q, scanInto(&encoded), query(a.table.Quoted(), now, limit)); err != nil {
+		return store.HourlyCounts{}, err
+	}
+	var groups []hourlyGroup
+	err = json.Unmarshal(encoded, &groups)
+	return sumHourlyGroups(groups), err
+}
+
+// countShards counts on each shard. To apply one limit, Citus would send that many rows from every shard to the
 // coordinator.
-func (a admin) countShardsByHour(ctx context.Context, q store.Querier, now time.Time) (store.HourlyCounts, error) {
+func (a admin) countShards(ctx context.Context, q store.Querier, query countQuery, now time.Time, limit int64) (store.HourlyCounts, error) {
 	// The lock timeout applies only on the coordinator, so a locked table must be detected there.
 	if _, err := q.ExecContext(ctx, "SELECT 1 FROM "+a.table.Quoted()+" WHERE false"); err != nil {
 		return store.HourlyCounts{}, err
@@ -215,26 +235,35 @@ func (a admin) countShardsByHour(ctx context.Context, q store.Querier, now time.
 	if err != nil {
 		return store.HourlyCounts{}, err
 	}
-	groups, err := queryShards[[]hourlyGroup](ctx, q, a.table, hourlyQuery("%1$s", now, limitPerShard(shards)))
+	groups, err := queryShards[[]hourlyGroup](ctx, q, a.table, query("%1$s", now, limitPerShard(shards, limit)))
 	return sumHourlyGroups(slices.Concat(groups...)), err
 }
 
-// limitPerShard returns the largest shard's share of store.MaxKeysPerHour, doubled because an hour's keys are not
-// spread evenly.
-func limitPerShard(shards []store.Storage) int64 {
+// limitPerShard returns the largest shard's share of a limit, doubled because keys are not spread evenly.
+func limitPerShard(shards []store.Storage, limit int64) int64 {
 	var largest, total int64
 	for _, shard := range shards {
 		largest = max(largest, shard.Pages)
 		total += shard.Pages
 	}
 	if total == 0 {
-		return store.MaxKeysPerHour
+		return limit
 	}
-	return min(2*store.MaxKeysPerHour*largest/total, store.MaxKeysPerHour)
+	return min(2*limit*largest/total, limit)
 }
 
-// hourlyQuery counts up to limit keys of each hour, and returns a JSON array of hourlyGroup. It does not sort the keys,
-// which with a BRIN index would read all of them.
+// dailyQuery counts up to limit keys of the whole day. If it reaches the limit, every group is capped.
+func dailyQuery(relation string, now time.Time, limit int64) string {
+	const format = `SELECT coalesce(json_agg(counted), '[]')::text FROM (
+SELECT %[1]s AS source, k.hour::bigint * 3600 AS hour, count(*) AS keys, sum(count(*)) OVER () = %[2]d AS capped
+FROM (SELECT source, floor(date_part('epoch', claimed_at) / 3600) AS hour FROM %[3]s
+      WHERE claimed_at >= '%[4]s' AND claimed_at < '%[5]s' LIMIT %[2]d) AS k GROUP BY k.source, k.hour) AS counted`
+	end := now.Truncate(time.Hour).Add(time.Hour)
+	start := end.Add(-24 * time.Hour)
+	return fmt.Sprintf(format, encodedText("source"), limit, relation, timeText(start, farPast), timeText(end, farFuture))
+}
+
+// hourlyQuery counts up to limit keys of each hour. It does not sort the keys, which with a BRIN index would read all of them.
 func hourlyQuery(relation string, now time.Time, limit int64) string {
 	const format = `SELECT %[1]s AS source, %[2]d AS hour, count(*) AS keys, sum(count(*)) OVER () = %[3]d AS capped
 FROM (SELECT source FROM %[4]s WHERE claimed_at >= '%[5]s' AND claimed_at < '%[6]s' LIMIT %[3]d) AS k GROUP BY k.source`

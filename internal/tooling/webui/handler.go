@@ -145,7 +145,10 @@ func describeError(err error) string {
 	// A page reads the key table first, so an error about the failures table is not caused by a missing key table.
 	inFailuresTable := errors.Is(err, store.ErrFailuresInaccessible)
 	isSchemaError := errors.Is(err, idempotency.ErrSchema)
+	var timeout *store.SearchTimeoutError
 	switch {
+	case errors.As(err, &timeout):
+		return timeout.Advice()
 	case errors.Is(err, errInboxUnreadable):
 		return "The inbox table cannot be read. Grant the database user SELECT on it, and check that its migrations are applied."
 	case inFailuresTable && isSchemaError:
