@@ -63,7 +63,11 @@ func planExport(dir string, o options) (*export, error) {
 	if err != nil {
 		return nil, err
 	}
-	if previous, ok := t.exportedPartitions(existing); ok {
+	previous, exported, err := t.exportedPartitions(existing)
+	if err != nil {
+		return nil, err
+	}
+	if exported {
 		t.partitions = cmp.Or(t.partitions, previous)
 		t.repartitioned = t.partitions != previous
 	}
@@ -110,8 +114,10 @@ func (e *export) write(files []exportedFile) (written []string, err error) {
 // gooseFile is a migration in the application's directory.
 type gooseFile struct {
 	path    string
-	text    string
 	version int64
+
+	// hasMarker reports whether the file contains an exported migration, for any table.
+	hasMarker bool
 
 	// digits is the length of the version in the file's name, including leading zeros.
 	digits int
@@ -130,15 +136,15 @@ func readGooseFiles(dir string) ([]gooseFile, error) {
 			continue // goose ignores it too.
 		}
 		path := filepath.Join(dir, entry.Name())
-		text, err := os.ReadFile(path) //nolint:gosec // the caller chose the directory
+		_, hasMarker, err := scanFile(path, markerPrefix)
 		if err != nil {
 			return nil, err
 		}
 		files = append(files, gooseFile{
-			path:    path,
-			text:    string(text),
-			version: version,
-			digits:  strings.Index(entry.Name(), "_"),
+			path:      path,
+			version:   version,
+			hasMarker: hasMarker,
+			digits:    strings.Index(entry.Name(), "_"),
 		})
 	}
 	slices.SortFunc(files, func(a, b gooseFile) int { return cmp.Compare(a.version, b.version) })
@@ -164,9 +170,11 @@ func withGuard(text, annotation, guard string) string {
 	return strings.Replace(text, annotation, annotation+"\n"+guard, 1)
 }
 
+const markerPrefix = "-- gorm-idempotency "
+
 // marker identifies an exported migration, since the application may rename the file.
 func (t *target) marker(m migration) string {
-	return fmt.Sprintf("-- gorm-idempotency %s for %s", m.name, t.table.Quoted())
+	return markerPrefix + m.name + " for " + t.table.Quoted()
 }
 
 // markerLine is the marker as it is written, with the database that the file is for.
@@ -182,48 +190,60 @@ func wrongDialectLiteral(database string) string {
 
 var (
 	markerSuffixPattern     = regexp.MustCompile(`^ on \w+`)
-	partitionModulusPattern = regexp.MustCompile(`\(MODULUS (\d{1,3}),`)
+	partitionModulusPattern = regexp.MustCompile(`^(\d{1,3}),`)
 )
 
-// findExported returns the file that contains a migration, with its text from the marker on.
-func (t *target) findExported(files []gooseFile, m migration) (gooseFile, bool) {
+// findExported returns the file that contains a migration, and the suffix of its marker. The path is empty if no file does.
+func (t *target) findExported(files []gooseFile, m migration) (path, markerSuffix string, err error) {
 	for _, file := range files {
-		if _, rest, found := strings.Cut(file.text, t.marker(m)); found {
-			file.text = rest
-			return file, true
+		if !file.hasMarker {
+			continue
+		}
+		excerpt, found, err := scanFile(file.path, t.marker(m))
+		if err != nil {
+			return "", "", err
+		}
+		if found {
+			return file.path, markerSuffixPattern.FindString(excerpt), nil
 		}
 	}
-	return gooseFile{}, false
+	return "", "", nil
 }
 
 // notExported returns the migrations that are not among the files. It rejects files for a different database.
 func (t *target) notExported(files []gooseFile, list []migration) ([]migration, error) {
 	var pending []migration
 	for _, m := range list {
-		file, found := t.findExported(files, m)
-		if !found {
+		path, suffix, err := t.findExported(files, m)
+		if err != nil {
+			return nil, err
+		}
+		if path == "" {
 			pending = append(pending, m)
 			continue
 		}
-		suffix := markerSuffixPattern.FindString(file.text)
 		if suffix != t.backend.markerSuffix() {
 			dialect := cmp.Or(strings.TrimPrefix(suffix, " on "), defaultDialect)
 			return nil, fmt.Errorf("%s was exported for a different database: specify the dialect %s, or delete the exported files",
-				file.path, dialect)
+				path, dialect)
 		}
 	}
 	return pending, nil
 }
 
 // exportedPartitions returns how many partitions the first migration creates, if that has been exported.
-func (t *target) exportedPartitions(files []gooseFile) (partitions int, exported bool) {
-	first, exported := t.findExported(files, t.migrations()[0])
-	if !exported {
-		return 0, false
+func (t *target) exportedPartitions(files []gooseFile) (partitions int, exported bool, err error) {
+	first := t.migrations()[0]
+	path, _, err := t.findExported(files, first)
+	if err != nil || path == "" {
+		return 0, false, err
 	}
-	match := partitionModulusPattern.FindStringSubmatch(first.text)
-	if match != nil {
+	excerpt, _, err := scanFile(path, t.marker(first), "(MODULUS ")
+	if err != nil {
+		return 0, false, err
+	}
+	if match := partitionModulusPattern.FindStringSubmatch(excerpt); match != nil {
 		partitions, _ = strconv.Atoi(match[1]) // The pattern matches only digits.
 	}
-	return partitions, true
+	return partitions, true, nil
 }
