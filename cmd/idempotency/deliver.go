@@ -25,6 +25,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/input"
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/jsonfile"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 )
@@ -36,6 +37,10 @@ const (
 	maxTimes        = 1000
 	maxConcurrent   = 50
 	responseTimeout = 30 * time.Second // No provider waits longer for a response.
+
+	// largeResponseBytes is the size from which responses are read one at a time, so that concurrency does not multiply
+	// their limit.
+	largeResponseBytes = 1 << 20
 )
 
 func newDeliver() *cobra.Command {
@@ -65,6 +70,8 @@ Whatever you omit comes from a sample event, including the event type header of
 GitHub, GitLab and Shopify. The command warns before it sends a sample payload
 under your ID, or your payload under a sample event type. It then asks for
 confirmation, but only on a terminal.
+
+The payload may have 256 MiB, and so may all different responses together.
 
 ` + wrapText("Senders: "+senderList()+".", 79) + `
 Use standard for Standard Webhooks, and svix for the same with Svix-* headers.
@@ -111,23 +118,31 @@ Exit codes:
 }
 
 // readPayload reads the value of --body: a file, or stdin if file is "-". It returns nil if file is empty.
-func readPayload(stdin io.Reader, file string) ([]byte, error) {
+func readPayload(stdin io.Reader, file string) (payload []byte, err error) {
 	switch file {
 	case "":
 		return nil, nil
 	case "-":
-		return io.ReadAll(stdin)
+		payload, err = input.Read(stdin, "standard input", input.MaxBytes)
+	default:
+		payload, err = input.ReadPayloadFile(file, input.MaxBytes)
 	}
-	payload, err := os.ReadFile(file) //nolint:gosec // The user chooses the file.
 	switch {
 	case err == nil:
 		return payload, nil
+	case isTooLarge(err):
+		return nil, fmt.Errorf("%w: provide the payload of one event", err)
 	case strings.HasPrefix(file, "@"):
 		return nil, errors.New("expected the path of a file, or - for standard input: omit the @")
 	case inlinePayloadPattern.MatchString(file): // The original error would print the payload.
 		return nil, errors.New("expected the path of a file, or - for standard input, but got a payload: save it in a file")
 	}
 	return nil, err
+}
+
+func isTooLarge(err error) bool {
+	var tooLarge *input.TooLargeError
+	return errors.As(err, &tooLarge)
 }
 
 // inlinePayloadPattern matches the start of JSON or of a form, which curl would accept in place of a file.
@@ -154,12 +169,20 @@ type delivery struct {
 
 	event event
 
+	// abort ends the run with an error.
+	abort context.CancelCauseFunc
+
+	// readingLarge is held while a response of largeResponseBytes or more is read.
+	readingLarge sync.Mutex
+
 	mu        sync.Mutex
 	responses responseGroups
 }
 
 func (d *delivery) run(command *cobra.Command) error {
-	ctx := command.Context()
+	ctx, abort := context.WithCancelCause(command.Context())
+	defer abort(nil)
+	d.abort = abort
 	if err := d.validate(); err != nil {
 		return err
 	}
@@ -174,6 +197,9 @@ func (d *delivery) run(command *cobra.Command) error {
 		return err
 	}
 	d.sendAll(ctx)
+	if cause := context.Cause(ctx); isTooLarge(cause) {
+		return fmt.Errorf("%w: check the URL, and what the endpoint returns", cause)
+	}
 	if err := ctx.Err(); err != nil {
 		return err
 	}
@@ -346,6 +372,10 @@ func (d *delivery) send(ctx context.Context) {
 	start := time.Now()
 	got, err := d.post(ctx)
 	took := time.Since(start).Seconds()
+	if isTooLarge(err) {
+		d.abort(err)
+		return
+	}
 	if err != nil {
 		var opErr *net.OpError
 		if errors.As(err, &opErr) {
@@ -359,6 +389,9 @@ func (d *delivery) send(ctx context.Context) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.responses = d.responses.add(got, took)
+	if d.responses.bodyBytes() > input.MaxBytes {
+		d.abort(&input.TooLargeError{Name: "the total size of the different responses", Limit: input.MaxBytes})
+	}
 }
 
 func (d *delivery) post(ctx context.Context) (response, error) {
@@ -371,11 +404,21 @@ func (d *delivery) post(ctx context.Context) (response, error) {
 		return response{}, errors.Unwrap(err) // The *url.Error would print the URL.
 	}
 	defer func() { _ = resp.Body.Close() }()
-	body, err := io.ReadAll(resp.Body)
+	body, err := d.readResponse(resp.Body)
 	if err != nil {
 		return response{}, err
 	}
 	return response{Kind: classify(resp), Status: resp.StatusCode, Body: string(body)}, nil
+}
+
+func (d *delivery) readResponse(body io.Reader) ([]byte, error) {
+	start, err := io.ReadAll(io.LimitReader(body, largeResponseBytes))
+	if err != nil || len(start) < largeResponseBytes {
+		return start, err
+	}
+	d.readingLarge.Lock()
+	defer d.readingLarge.Unlock()
+	return input.Read(io.MultiReader(bytes.NewReader(start), body), "a response", input.MaxBytes)
 }
 
 func classify(resp *http.Response) responseKind {
@@ -689,6 +732,14 @@ func (groups responseGroups) count(kind responseKind) (total int) {
 		if group.Kind == kind {
 			total += group.Count
 		}
+	}
+	return total
+}
+
+// bodyBytes returns the size of the bodies that the groups keep.
+func (groups responseGroups) bodyBytes() (total int) {
+	for _, group := range groups {
+		total += len(group.Body)
 	}
 	return total
 }

@@ -43,7 +43,7 @@ func helpTopics() []*cobra.Command {
 		{Use: "connections", Short: "DSNs, timeouts and SQLite files", Long: connectionsHelp},
 		{Use: "filters", Short: "Selecting events by source, key, time and error", Long: filtersHelp},
 		{Use: "json", Short: "The output of --json", Long: jsonHelp},
-		{Use: "limits", Short: "What searches and counts cover in large tables", Long: limitsHelp},
+		{Use: "limits", Short: "Limits of searches, counts and inputs", Long: limitsHelp},
 	}
 }
 
@@ -196,6 +196,9 @@ Processed events:
   recent keys. On MySQL and SQLite, those are the newest 100,000, or all keys of
   a source that has at most 5,000, and a search fails after 10 seconds.
 
+  On PostgreSQL, a search of old times can take seconds once millions of keys
+  have been swept. See docs/operations.md#rebuilding-the-brin-index.
+
   A lookup without a source covers the first 1,000 sources.
 
 Unprocessed events:
@@ -224,4 +227,12 @@ Counts:
   MySQL and SQLite it counts every key, so it takes longer as the table grows.
 
   Sizes can be estimates. stats omits the size (0 in JSON) if a SQLite file is
-  over 128 MiB and not in WAL mode, because measuring it would block writers.`
+  over 128 MiB and not in WAL mode, because measuring it would block writers.
+
+Inputs:
+  The payload of --body may have 256 MiB, from a file or from standard input.
+  So may the different responses that deliver receives, taken together.
+
+  "demo --payloads" accepts 1 MiB per file, and 256 MiB in total.
+
+  "migrate export" reads 64 KiB at a time, so your migrations may have any size.`

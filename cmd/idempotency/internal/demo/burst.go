@@ -16,6 +16,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/input"
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/jsonfile"
 )
 
@@ -104,10 +105,15 @@ func loadEvents(dir string, seed uint64) (events []*Event, err error) {
 	if err != nil || len(names) == 0 {
 		return nil, fmt.Errorf("--payloads: no .json files in %s: specify a directory with one file per event", dir)
 	}
+	var totalBytes int
 	for _, name := range names {
 		body, err := readPayload(filepath.Join(dir, name))
 		if err != nil {
 			return nil, fmt.Errorf("--payloads: %w", err)
+		}
+		totalBytes += len(body)
+		if totalBytes > input.MaxBytes {
+			return nil, fmt.Errorf("--payloads: %w: use fewer files", &input.TooLargeError{Name: dir, Limit: input.MaxBytes})
 		}
 		add(url.PathEscape(strings.TrimSuffix(name, ".json")), name, string(body)) // The ID must be valid in a header.
 	}
@@ -115,12 +121,9 @@ func loadEvents(dir string, seed uint64) (events []*Event, err error) {
 }
 
 func readPayload(file string) ([]byte, error) {
-	body, err := os.ReadFile(file) //nolint:gosec // The user chooses the directory.
+	body, err := input.ReadPayloadFile(file, maxBody)
 	if err != nil {
 		return nil, err
-	}
-	if len(body) > maxBody {
-		return nil, fmt.Errorf("%s: the payload exceeds the limit of %d bytes", file, maxBody)
 	}
 	body, err = jsonfile.Clean(body)
 	if err != nil {

@@ -1,6 +1,6 @@
 // Package demo implements the demo command. It delivers each of several events to a webhook receiver many times, and
 // then counts in the database how often each was processed. It ends with a recovery from dead letters. It may import GORM,
-// package connect, the library's public packages and internal/tooling.
+// the packages connect, input and jsonfile, the library's public packages and internal/tooling.
 package demo
 
 import (
