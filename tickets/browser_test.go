@@ -75,6 +75,7 @@ const recovery = `
 	await click('a.button', 'Discard');
 	await click('main button', 'Discard');
 	await click('nav a', 'Dead letters');
+	find('summary', 'More filters').click();
 	find('label', 'Error contains').control.value = 'currency';
 	find('label', 'Failed since').control.value = '2026-01-02T03:04';
 	await click('header button', 'Filter');
@@ -104,13 +105,44 @@ func TestRecoveryInABrowser(t *testing.T) {
 		dom := html.UnescapeString(browse(t, server.URL))
 		server.Close()
 
-		want := "[warning: dead-letters][1 pending message][6 dead letters][<b>markup" + long + "][Discard 1 dead letter?][Discarded 1 message]" +
+		want := "[Unprocessed events][1 pending message][6 dead letters][<b>markup" + long + "][Discard 1 dead letter?][Discarded 1 message]" +
 			"[5 dead letters][3 dead letters][Retry 3 dead letters?][Retried 3 messages]" +
 			"[3 unresolved failures][Dismiss 3 unresolved failures?][Dismissed 3 failures]"
 		if !strings.Contains(dom, want) {
 			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
 		}
 		i.wantDead("sh-2", "sh-3")
+	}
+}
+
+const firstScreens = `
+	const report = (name, ok) => document.body.append('[' + name + (ok ? '' : ' fails') + ']');
+	const isOnScreen = element => element.getBoundingClientRect().bottom < 660;
+	report('counts', isOnScreen(find('.backlog td', 'stripe')));
+	report('folded remedy', !find('.remedy', 'idempotency list').checkVisibility());
+	report('no URL', !find('main', '').textContent.includes('https://'));
+	await click('nav a', 'Dead letters');
+	report('list', isOnScreen(find('td.reason', 'no customer')));
+	report('folded filter', !find('label', 'Error contains').checkVisibility());
+	await step(() => frame.src = '/admin/events?dead&error=currency');
+	report('filter in use', find('label', 'Error contains').checkVisibility());
+`
+
+func TestIncidentComesFirstInABrowser(t *testing.T) {
+	t.Parallel()
+	i := newTypicalIncident(t)
+	i.backdate("received_at", "sh-waiting")
+	i.backdate("run_at", "sh-waiting")
+	i.deliver(strings.Repeat("w", 250), nil, "in the chart's legend")
+	mux := http.NewServeMux()
+	mux.Handle("/admin/events", i.ui(allEnabled))
+	mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, operator, 390, firstScreens) })
+	server := httptest.NewServer(mux)
+	defer server.Close()
+
+	const want = "[Unprocessed events][counts][folded remedy][no URL][5 dead letters][list][folded filter][3 dead letters][filter in use]"
+	if dom := browse(t, server.URL); !strings.Contains(dom, want) {
+		t.Errorf("got a DOM without %s:\n%s", want, dom)
 	}
 }
 

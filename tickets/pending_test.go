@@ -22,7 +22,7 @@ func TestOutageIsNoticedAsOneCauseAndRecovered(t *testing.T) {
 		i.deliver("shopify", errors.New("order 1003: status 404"), "other")
 		i.backdate("received_at", "first")
 
-		pending := link(t, h, "/", "failing-messages", "View the pending messages")
+		pending := link(t, h, "/", "is still failing", "View the pending messages")
 		checkPages(t, h, []pageCheck{
 			{target: "/", want: []string{"1,203&nbsp;failing"}},
 			{target: pending, want: []string{"<h2>1,203 pending messages<", "1,203 failing"}},

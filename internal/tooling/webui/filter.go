@@ -188,6 +188,11 @@ func formatTimeInput(at time.Time) string {
 func (f filter) SinceInput() string { return formatTimeInput(f.Since) }
 func (f filter) UntilInput() string { return formatTimeInput(f.Until) }
 
+// UsesFoldedFields reports whether the form must show its rarely used fields, because one of them restricts the list.
+func (f filter) UsesFoldedFields() bool {
+	return f.OrderingKey != "" || f.ErrorContains != "" || !f.Since.IsZero() || !f.Until.IsZero()
+}
+
 // query is the inverse of parseFilter.
 func (f filter) query() url.Values {
 	query := url.Values{f.View.Parameter: {""}}

@@ -30,7 +30,6 @@ var pageTemplate = template.Must(template.New("page.html").Funcs(template.FuncMa
 	"comma":   humanize.Comma,
 	"plural":  plural,
 	"reason":  triage.DescribeReason,
-	"remedy":  newRemedy,
 	"line":    sanitize.Line,
 	"text":    sanitize.Text,
 	"excerpt": func(text string) string { return sanitize.Excerpt(text, maxExcerpt) },
