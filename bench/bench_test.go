@@ -251,6 +251,7 @@ func TestLargeTableIsLoadedOnce(t *testing.T) {
 		{sweep: 1, wantKeys: 470, wantExpired: 20},
 		{sweep: 0, wantKeys: 500, wantExpired: 50},
 	} {
+		loaded.Reset() // A new load replaces the database.
 		if err := large.ensureLoaded(ctx, s, 20); err != nil {
 			t.Fatal(err)
 		}
@@ -261,6 +262,12 @@ func TestLargeTableIsLoadedOnce(t *testing.T) {
 		if err != nil || keys != step.wantKeys || expired != step.wantExpired {
 			t.Errorf("got %d keys, %d expired, want %d and %d; %v", keys, expired, step.wantKeys, step.wantExpired, err)
 		}
+	}
+
+	var correlation float64
+	err = loaded.QueryRow(ctx, `SELECT correlation FROM pg_stats WHERE tablename = 'idempotency_keys' AND attname = 'claimed_at'`).Scan(&correlation)
+	if err != nil || correlation > 0.9 {
+		t.Errorf("got the correlation %v and %v, want new keys in the pages of deleted ones", correlation, err)
 	}
 
 	const definition = `SELECT string_agg(concat_ws(' ', relname, relpersistence, reloptions, indisprimary, pg_get_indexdef(indexrelid)), '; ' ORDER BY relname)

@@ -5,24 +5,14 @@ import (
 	"slices"
 )
 
-// omitted matches the rows and columns that the documentation leaves out of a table, because they add little to the
-// others. For example, round trips explain the latency on a network, and the two SQLite drivers perform similarly.
+// omitted matches the rows and columns that the documentation leaves out of a table, because they repeat others.
+// It must not match a row in which the library does worst.
 var omitted = map[string]*regexp.Regexp{
-	"response":                regexp.MustCompile(`0\.5 ms$|(pipelined|pure Go), local$|library ÷ hand-written`),
-	"no-response":             regexp.MustCompile(`0\.5 ms|durable|pure Go|hand-written ÷ bare`),
-	"batch":                   regexp.MustCompile(`0\.5 ms|durable|pipelined|pure Go|hand-written ÷ bare`),
-	"duplicates":              regexp.MustCompile(`0\.5 ms|pure Go`),
 	"round-trips":             regexp.MustCompile(`MariaDB`),
 	"earlier-id":              regexp.MustCompile(`MariaDB|Shopify|Slack`),
 	"inbox":                   regexp.MustCompile(`local$`),
 	"inbox-round-trips":       regexp.MustCompile(`MariaDB`),
 	"inbox-drain-round-trips": regexp.MustCompile(`MariaDB|Add`),
-	"inbox-latency":           regexp.MustCompile(`pure Go|in a handler`),
-	"inbox-ordering":          regexp.MustCompile(`pure Go`),
-	"inbox-sequence":          regexp.MustCompile(`pure Go`),
-	"scale-size":              regexp.MustCompile(`, GB$`),
-	"storage":                 regexp.MustCompile(`HOT`),
-	"bystander":               regexp.MustCompile(`, ms$`),
 }
 
 // excerpt returns the part of the table that the documentation shows.

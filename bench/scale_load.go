@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -9,7 +8,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"maps"
 	"os"
@@ -25,10 +23,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// loadSettings let the server skip the WAL for a table that the same transaction has truncated.
+// loadSettings let the server skip the WAL for new indexes, and leave vacuuming to the load.
 var loadSettings = map[string]string{
 	"wal_level":                        "minimal",
 	"max_wal_senders":                  "0",
+	"autovacuum":                       "off",
 	"maintenance_work_mem":             "1GB",
 	"max_parallel_maintenance_workers": "0",
 }
@@ -65,7 +64,7 @@ func persistentPassword(dir string) (string, error) {
 	return password, os.WriteFile(file, []byte(password), 0o600)
 }
 
-// largeTable is a database whose key table is loaded with the given number of keys. They have no response, and were
+// largeTable is a database whose aged key table has the given number of keys. They have no response, and were
 // claimed at a constant rate, such that the oldest tenth had expired when the table was loaded.
 type largeTable struct{ keys int }
 
@@ -77,7 +76,7 @@ func (t largeTable) expired() int { return t.keys / 10 }
 
 // loadedEvent returns the ID of the nth loaded key. It looks like one from newEvent.
 func loadedEvent(n int) string {
-	sum := sha256.Sum256(binary.AppendUvarint(nil, uint64(n))) //nolint:gosec // n is not negative.
+	sum := sha256.Sum256(binary.AppendVarint(nil, int64(n)))
 	return "evt_" + base32.StdEncoding.EncodeToString(sum[:20])[:26]
 }
 
@@ -99,36 +98,42 @@ func (b *bench) load() (err error) {
 
 // ensureLoaded loads the table if it is new, or if fewer than backlog expired keys remain after earlier runs.
 func (t largeTable) ensureLoaded(ctx context.Context, s *server, backlog int) error {
-	const duplicateDatabase = "42P04"
-	err := s.exec(ctx, "CREATE DATABASE "+t.database())
-	if failure, ok := errors.AsType[*pgconn.PgError](err); err != nil && (!ok || failure.Code != duplicateDatabase) {
-		return err
-	}
-	pool, err := pgxpool.New(ctx, s.local.DSN(t.database()))
-	if err != nil {
-		return err
-	}
-	defer pool.Close()
-	if err := migrations.Up(ctx, stdlib.OpenDBFromPool(pool)); err != nil {
-		return err
-	}
-
-	// Sweeps delete the oldest keys first, so if this key exists, enough expired keys remain.
-	var loaded bool
-	err = pool.QueryRow(ctx, `SELECT EXISTS (SELECT FROM idempotency_keys WHERE source = $1 AND event_id = $2)`,
-		source, loadedEvent(max(0, t.expired()-backlog))).Scan(&loaded)
+	loaded, err := t.isLoaded(ctx, s, backlog)
 	if err != nil || loaded {
 		return err
 	}
 	fmt.Fprintf(os.Stderr, "bench: loading %s keys\n", thousands(t.keys))
-	if err := pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error { return t.replaceRows(ctx, tx) }); err != nil {
+
+	// The database gets its name last, so that an interrupted load is repeated.
+	for _, statement := range []string{"DROP DATABASE IF EXISTS " + t.database(), "DROP DATABASE IF EXISTS loading", "CREATE DATABASE loading"} {
+		if err := s.exec(ctx, statement); err != nil {
+			return err
+		}
+	}
+	if err := t.create(ctx, s.local.DSN("loading")); err != nil {
 		return err
 	}
-	_, err = pool.Exec(ctx, "VACUUM ANALYZE idempotency_keys")
-	return err
+	return s.exec(ctx, "ALTER DATABASE loading RENAME TO "+t.database())
 }
 
-// indexStatements returns statements that drop each index of the key table, and that recreate it. The primary key comes
+func (t largeTable) isLoaded(ctx context.Context, s *server, backlog int) (loaded bool, err error) {
+	const undefinedDatabase = "3D000"
+	conn, err := pgx.Connect(ctx, s.local.DSN(t.database()))
+	if failure, ok := errors.AsType[*pgconn.PgError](err); ok && failure.Code == undefinedDatabase {
+		return false, nil
+	}
+	if err != nil {
+		return false, err
+	}
+	defer conn.Close(ctx)
+
+	// Sweeps delete the oldest keys first, so if this key exists, enough expired keys remain.
+	err = conn.QueryRow(ctx, `SELECT EXISTS (SELECT FROM idempotency_keys WHERE source = $1 AND event_id = $2)`,
+		source, loadedEvent(max(0, t.expired()-backlog))).Scan(&loaded)
+	return loaded, err
+}
+
+// indexStatements returns statements that drop each B-tree of the key table, and that recreate it. The primary key comes
 // first, because its sort needs the most disk space. Its pages are left 70% full, as they are after random inserts.
 const indexStatements = `SELECT
   CASE WHEN indisprimary THEN format('ALTER TABLE idempotency_keys DROP CONSTRAINT %s', indexrelid::regclass)
@@ -136,11 +141,21 @@ const indexStatements = `SELECT
   CASE WHEN indisprimary THEN format('%s WITH (fillfactor = 70); ALTER INDEX %s RESET (fillfactor);
       ALTER TABLE idempotency_keys ADD PRIMARY KEY USING INDEX %2$s', pg_get_indexdef(indexrelid), indexrelid::regclass)
     ELSE pg_get_indexdef(indexrelid) END
-FROM pg_index WHERE indrelid = 'idempotency_keys'::regclass ORDER BY indisprimary DESC`
+FROM pg_index WHERE indrelid = 'idempotency_keys'::regclass AND indexrelid <> 'idx_idempotency_keys_claimed_at'::regclass
+ORDER BY indisprimary DESC`
 
-// replaceRows copies the rows into the table without its indexes, and then rebuilds those.
-func (t largeTable) replaceRows(ctx context.Context, tx pgx.Tx) error {
-	rows, err := tx.Query(ctx, indexStatements)
+// create migrates an empty database, and fills its key table. To save time, the B-trees are built last. The BRIN index
+// keeps its history.
+func (t largeTable) create(ctx context.Context, dsn string) error {
+	pool, err := pgxpool.New(ctx, dsn)
+	if err != nil {
+		return err
+	}
+	defer pool.Close()
+	if err := migrations.Up(ctx, stdlib.OpenDBFromPool(pool)); err != nil {
+		return err
+	}
+	rows, err := pool.Query(ctx, indexStatements)
 	if err != nil {
 		return err
 	}
@@ -149,75 +164,47 @@ func (t largeTable) replaceRows(ctx context.Context, tx pgx.Tx) error {
 		return err
 	}
 	for _, index := range indexes {
-		if _, err := tx.Exec(ctx, index.Drop); err != nil {
+		if _, err := pool.Exec(ctx, index.Drop); err != nil {
 			return err
 		}
 	}
-	if _, err := tx.Exec(ctx, "TRUNCATE idempotency_keys"); err != nil {
-		return err
-	}
-	if err := t.copyRows(ctx, tx.Conn().PgConn()); err != nil {
+	if err := t.age(ctx, pool); err != nil {
 		return err
 	}
 	for _, index := range indexes {
-		if _, err := tx.Exec(ctx, index.Create); err != nil {
+		if _, err := pool.Exec(ctx, index.Create); err != nil {
+			return err
+		}
+	}
+	_, err = pool.Exec(ctx, "ANALYZE idempotency_keys")
+	return err
+}
+
+// age stores twice the table's keys, and deletes the older half as it goes, so that the others reuse their pages. The
+// deleted keys have negative numbers. Like autovacuum, it vacuums whenever a fifth of the table has been deleted.
+func (t largeTable) age(ctx context.Context, pool *pgxpool.Pool) error {
+	interval := retention / time.Duration(t.keys-t.expired())
+	first := time.Now().Add(interval/2 - interval*time.Duration(t.keys))
+	claimedAt := func(n int) time.Time { return first.Add(interval * time.Duration(n)) }
+	digest := sha256.Sum256(payload)
+	columns := []string{"source", "event_id", "payload_digest", "claimed_at", "completed_at", "expires_at"}
+
+	step := t.keys / 5
+	for start := -t.keys; start < t.keys; start += step {
+		end := min(start+step, t.keys)
+		rows := pgx.CopyFromSlice(end-start, func(i int) ([]any, error) {
+			at := claimedAt(start + i)
+			return []any{source, loadedEvent(start + i), digest[:], at, at, at.Add(retention)}, nil
+		})
+		if _, err := pool.CopyFrom(ctx, pgx.Identifier{"idempotency_keys"}, columns, rows); err != nil {
+			return err
+		}
+		if _, err := pool.Exec(ctx, "DELETE FROM idempotency_keys WHERE claimed_at < $1", claimedAt(end-t.keys)); err != nil {
+			return err
+		}
+		if _, err := pool.Exec(ctx, "VACUUM idempotency_keys"); err != nil {
 			return err
 		}
 	}
 	return nil
-}
-
-// copyRows uses COPY FREEZE, which pgx's CopyFrom lacks. After any other load, VACUUM would rewrite every page.
-func (t largeTable) copyRows(ctx context.Context, conn *pgconn.PgConn) error {
-	reader, writer := io.Pipe()
-	defer func() { _ = reader.Close() }()
-	go func() { writer.CloseWithError(t.writeRows(writer)) }()
-	_, err := conn.CopyFrom(ctx, reader, `COPY idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
-		FROM STDIN (FORMAT binary, FREEZE)`)
-	return err
-}
-
-// writeRows writes the rows in COPY's binary format.
-func (t largeTable) writeRows(w io.Writer) error {
-	const (
-		header  = "PGCOPY\n\xff\r\n\x00" + "\x00\x00\x00\x00" + "\x00\x00\x00\x00"
-		trailer = "\xff\xff"
-		columns = 6
-	)
-	digest := sha256.Sum256(payload)
-	interval := retention / time.Duration(t.keys-t.expired())
-	first := time.Now().Add(interval/2 - interval*time.Duration(t.keys))
-
-	buffered := bufio.NewWriterSize(w, 1<<16)
-	row := []byte(header)
-	for n := range t.keys {
-		claimed := first.Add(interval * time.Duration(n))
-		row = binary.BigEndian.AppendUint16(row, columns)
-		row = appendField(row, source)
-		row = appendField(row, loadedEvent(n))
-		row = appendField(row, digest[:])
-		row = appendTime(row, claimed)
-		row = appendTime(row, claimed)
-		row = appendTime(row, claimed.Add(retention))
-		if _, err := buffered.Write(row); err != nil {
-			return err
-		}
-		row = row[:0]
-	}
-	if _, err := buffered.WriteString(trailer); err != nil {
-		return err
-	}
-	return buffered.Flush()
-}
-
-func appendField[T string | []byte](row []byte, value T) []byte {
-	row = binary.BigEndian.AppendUint32(row, uint32(len(value))) //nolint:gosec // The values are short.
-	return append(row, value...)
-}
-
-var postgresEpoch = time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC)
-
-func appendTime(row []byte, t time.Time) []byte {
-	row = binary.BigEndian.AppendUint32(row, 8)
-	return binary.BigEndian.AppendUint64(row, uint64(t.UnixMicro()-postgresEpoch.UnixMicro())) //nolint:gosec // t is after the epoch.
 }
