@@ -136,7 +136,7 @@ func readGooseFiles(dir string) ([]gooseFile, error) {
 			continue // goose ignores it too.
 		}
 		path := filepath.Join(dir, entry.Name())
-		_, hasMarker, err := scanFile(path, markerPrefix)
+		_, hasMarker, err := scanFile(path, landmark{markerPrefix, markerSuffixPattern})
 		if err != nil {
 			return nil, err
 		}
@@ -189,8 +189,8 @@ func wrongDialectLiteral(database string) string {
 }
 
 var (
-	markerSuffixPattern     = regexp.MustCompile(`^ on \w+`)
-	partitionModulusPattern = regexp.MustCompile(`^(\d{1,3}),`)
+	markerSuffixPattern     = regexp.MustCompile(`^( on \w+)?`)
+	partitionModulusPattern = regexp.MustCompile(`^\d{1,3},`)
 )
 
 // findExported returns the file that contains a migration, and the suffix of its marker. The path is empty if no file does.
@@ -199,12 +199,12 @@ func (t *target) findExported(files []gooseFile, m migration) (path, markerSuffi
 		if !file.hasMarker {
 			continue
 		}
-		excerpt, found, err := scanFile(file.path, t.marker(m))
+		suffix, found, err := scanFile(file.path, landmark{t.marker(m), markerSuffixPattern})
 		if err != nil {
 			return "", "", err
 		}
 		if found {
-			return file.path, markerSuffixPattern.FindString(excerpt), nil
+			return file.path, suffix, nil
 		}
 	}
 	return "", "", nil
@@ -238,12 +238,12 @@ func (t *target) exportedPartitions(files []gooseFile) (partitions int, exported
 	if err != nil || path == "" {
 		return 0, false, err
 	}
-	excerpt, _, err := scanFile(path, t.marker(first), "(MODULUS ")
+	modulus, isPartitioned, err := scanFile(path, landmark{t.marker(first), markerSuffixPattern}, landmark{"(MODULUS ", partitionModulusPattern})
 	if err != nil {
 		return 0, false, err
 	}
-	if match := partitionModulusPattern.FindStringSubmatch(excerpt); match != nil {
-		partitions, _ = strconv.Atoi(match[1]) // The pattern matches only digits.
+	if isPartitioned {
+		partitions, _ = strconv.Atoi(strings.TrimSuffix(modulus, ",")) // The rest is digits.
 	}
 	return partitions, true, nil
 }

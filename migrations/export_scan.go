@@ -6,18 +6,25 @@ import (
 	"errors"
 	"io"
 	"os"
+	"regexp"
 )
 
 const (
 	// scanBufferBytes is how much of an application's migration is in memory at a time. It may be a dump of any size.
 	scanBufferBytes = 64 << 10
 
-	// excerptBytes is enough for what follows a marker or the keyword MODULUS.
-	excerptBytes = 64
+	// maxSuffixBytes is enough for what follows a marker or the keyword MODULUS.
+	maxSuffixBytes = 64
 )
 
-// scanFile searches a file for several texts, each after the previous one. It returns an excerpt of what follows the last.
-func scanFile(path string, texts ...string) (excerpt string, found bool, err error) {
+// landmark is a text to search for, and an anchored pattern that must match what follows it.
+type landmark struct {
+	text   string
+	suffix *regexp.Regexp
+}
+
+// scanFile searches a file for landmarks, each after the previous one. It returns the suffix of the last.
+func scanFile(path string, landmarks ...landmark) (suffix string, found bool, err error) {
 	file, err := os.Open(path) //nolint:gosec // The caller chose the directory.
 	if err != nil {
 		return "", false, err
@@ -25,13 +32,29 @@ func scanFile(path string, texts ...string) (excerpt string, found bool, err err
 	defer file.Close()
 
 	reader := bufio.NewReaderSize(file, scanBufferBytes)
-	for _, text := range texts {
-		if err := skipPast(reader, []byte(text)); err != nil {
+	for _, l := range landmarks {
+		suffix, err = l.find(reader)
+		if err != nil {
 			return "", false, ignoreEOF(err)
 		}
 	}
-	following, err := reader.Peek(excerptBytes)
-	return string(following), true, ignoreEOF(err)
+	return suffix, true, nil
+}
+
+// find returns the suffix of the landmark's next occurrence, or io.EOF.
+func (l landmark) find(reader *bufio.Reader) (suffix string, err error) {
+	for {
+		if err := skipPast(reader, []byte(l.text)); err != nil {
+			return "", err
+		}
+		following, err := reader.Peek(maxSuffixBytes)
+		if ignoreEOF(err) != nil {
+			return "", err
+		}
+		if l.suffix.Match(following) {
+			return string(l.suffix.Find(following)), nil
+		}
+	}
 }
 
 // skipPast advances to the end of the next occurrence of text. It returns io.EOF if there is none.

@@ -23,10 +23,11 @@ func writeAt(t *testing.T, path string, offset int64, text []byte) {
 func TestScanFindsTextAcrossBuffers(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "dump.sql")
-	for offset := int64(scanBufferBytes - 30); offset <= scanBufferBytes; offset++ {
-		writeAt(t, path, offset, []byte("second first second rest"))
-		if excerpt, found, err := scanFile(path, "first", "second"); excerpt != " rest" || !found || err != nil {
-			t.Errorf("at %d: got %q, %t and %v, want the rest", offset, excerpt, found, err)
+	for offset := int64(scanBufferBytes - 50); offset <= scanBufferBytes; offset++ {
+		writeAt(t, path, offset, []byte("MODULUS 1, marker MODULUS n, MODULUS 8,"))
+		suffix, found, err := scanFile(path, landmark{"marker", markerSuffixPattern}, landmark{"MODULUS ", partitionModulusPattern})
+		if suffix != "8," || !found || err != nil {
+			t.Errorf("at %d: got %q, %t and %v, want the first number after the marker", offset, suffix, found, err)
 		}
 	}
 }

@@ -37,10 +37,6 @@ const (
 	maxTimes        = 1000
 	maxConcurrent   = 50
 	responseTimeout = 30 * time.Second // No provider waits longer for a response.
-
-	// largeResponseBytes is the size from which responses are read one at a time, so that concurrency does not multiply
-	// their limit.
-	largeResponseBytes = 1 << 20
 )
 
 func newDeliver() *cobra.Command {
@@ -172,7 +168,7 @@ type delivery struct {
 	// abort ends the run with an error.
 	abort context.CancelCauseFunc
 
-	// readingLarge is held while a response of largeResponseBytes or more is read.
+	// readingLarge is held while a response is read beyond its share of the limit.
 	readingLarge sync.Mutex
 
 	mu        sync.Mutex
@@ -327,11 +323,13 @@ func isHTTPURL(text string) bool {
 	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
 }
 
+func (d *delivery) concurrency() int { return min((d.times+1)/2, maxConcurrent) }
+
 // sendAll sends half of the deliveries concurrently. If the endpoint responded to any, it sends the rest sequentially.
 func (d *delivery) sendAll(ctx context.Context) {
 	defer d.client.CloseIdleConnections()
 	var wg sync.WaitGroup
-	concurrent := min((d.times+1)/2, maxConcurrent)
+	concurrent := d.concurrency()
 	for range concurrent {
 		wg.Go(func() { d.send(ctx) })
 	}
@@ -411,9 +409,11 @@ func (d *delivery) post(ctx context.Context) (response, error) {
 	return response{Kind: classify(resp), Status: resp.StatusCode, Body: string(body)}, nil
 }
 
+// readResponse lets only one response at a time exceed its share of the limit, which concurrency would otherwise multiply.
 func (d *delivery) readResponse(body io.Reader) ([]byte, error) {
-	start, err := io.ReadAll(io.LimitReader(body, largeResponseBytes))
-	if err != nil || len(start) < largeResponseBytes {
+	share := input.MaxBytes / d.concurrency()
+	start, err := io.ReadAll(io.LimitReader(body, int64(share)))
+	if err != nil || len(start) < share {
 		return start, err
 	}
 	d.readingLarge.Lock()

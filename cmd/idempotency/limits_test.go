@@ -49,7 +49,7 @@ func TestResponsesAreLimited(t *testing.T) {
 		{mebibytes: 257, variants: 1, status: 1, want: "a response exceeds the limit of 256 MiB"},
 		{mebibytes: 14, variants: 20, status: 1, want: "the different responses exceeds the limit of 256 MiB"},
 		{mebibytes: 14, variants: 1, status: 0, want: "PASSED"},
-		{mebibytes: 2, variants: 2, status: 2, want: "2 different responses"},
+		{mebibytes: 26, variants: 2, status: 2, want: "2 different responses"},
 	} {
 		var requests atomic.Int64
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -203,7 +203,7 @@ func TestSearchThatTimesOutReportsHowFarItGot(t *testing.T) {
 func TestBusyDayIsCountedHourByHour(t *testing.T) {
 	t.Parallel()
 	pool := newMigratedPool(t)
-	exec(t, pool, "ALTER TABLE idempotency_keys DROP CONSTRAINT idempotency_keys_pkey", "DROP INDEX idx_idempotency_keys_expires_at", // to save time
+	exec(t, pool, "ALTER TABLE idempotency_keys DROP CONSTRAINT idempotency_keys_pkey", // to save time
 		`INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at)
 		SELECT 'backfill', n, '', now() - interval '5 hours', now() FROM generate_series(1, 500000) AS n`,
 		`INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('shop', '1', '')`)
