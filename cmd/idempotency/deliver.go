@@ -67,7 +67,8 @@ GitHub, GitLab and Shopify. The command warns before it sends a sample payload
 under your ID, or your payload under a sample event type. It then asks for
 confirmation, but only on a terminal.
 
-The payload may have 256 MiB, and so may all different responses together.
+The payload is limited to 256 MiB, as is the total of the distinct responses.
+Each delivery times out after 30 seconds.
 
 ` + wrapText("Senders: "+senderList()+".", 79) + `
 Use standard for Standard Webhooks, and svix for the same with Svix-* headers.
@@ -388,7 +389,7 @@ func (d *delivery) send(ctx context.Context) {
 	defer d.mu.Unlock()
 	d.responses = d.responses.add(got, took)
 	if d.responses.bodyBytes() > input.MaxBytes {
-		d.abort(&input.TooLargeError{Name: "the total size of the different responses", Limit: input.MaxBytes})
+		d.abort(&input.TooLargeError{Name: "the total size of the distinct responses", Limit: input.MaxBytes})
 	}
 }
 

@@ -230,8 +230,8 @@ Counts:
   over 128 MiB and not in WAL mode, because measuring it would block writers.
 
 Inputs:
-  The payload of --body may have 256 MiB, from a file or from standard input.
-  So may the different responses that deliver receives, taken together.
+  The payload of --body is limited to 256 MiB, from a file or standard input.
+  So is the total of the distinct responses that deliver receives.
 
   "demo --payloads" accepts 1 MiB per file, and 256 MiB in total.
 

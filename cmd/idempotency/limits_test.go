@@ -47,7 +47,7 @@ func TestResponsesAreLimited(t *testing.T) {
 		want      string
 	}{
 		{mebibytes: 257, variants: 1, status: 1, want: "a response exceeds the limit of 256 MiB"},
-		{mebibytes: 14, variants: 20, status: 1, want: "the different responses exceeds the limit of 256 MiB"},
+		{mebibytes: 14, variants: 20, status: 1, want: "the distinct responses exceeds the limit of 256 MiB"},
 		{mebibytes: 14, variants: 1, status: 0, want: "PASSED"},
 		{mebibytes: 26, variants: 2, status: 2, want: "2 different responses"},
 	} {

@@ -131,6 +131,7 @@ func TestQueriesOnAnAgedTable(t *testing.T) {
 	t.Parallel()
 	pool := newAgedTable(t)
 	exec(t, pool, "SET plan_cache_mode = force_generic_plan") // The server may choose one after five executions.
+	exec(t, pool, "SET random_page_cost = 1.1")               // With this, the planner prefers the B-tree even in a small table.
 	var pagesPerDay int64
 	requireNoError(t, pool.QueryRow("SELECT pg_relation_size('idempotency_keys') / 8192 / 30").Scan(&pagesPerDay))
 	wantBRINScan := func(what string, got pagesRead) {
