@@ -50,6 +50,9 @@ func newAgedTable(t *testing.T) *sql.DB {
 // pagesRead counts buffer accesses.
 type pagesRead struct{ table, expiryIndex int64 }
 
+// scannedExpiryIndex ignores the index's metapage, which the planner may read.
+func (p pagesRead) scannedExpiryIndex() bool { return p.expiryIndex > 1 }
+
 // meteredPool adds up the pages that its transactions read, and decides which of their statements time out.
 type meteredPool struct {
 	*sql.DB
@@ -136,7 +139,7 @@ func TestQueriesOnAnAgedTable(t *testing.T) {
 	requireNoError(t, pool.QueryRow("SELECT pg_relation_size('idempotency_keys') / 8192 / 30").Scan(&pagesPerDay))
 	wantBRINScan := func(what string, got pagesRead) {
 		t.Helper()
-		if got.expiryIndex > 0 || got.table == 0 || got.table > 2*pagesPerDay {
+		if got.scannedExpiryIndex() || got.table == 0 || got.table > 2*pagesPerDay {
 			t.Errorf("%s: read %+v, want only up to %d pages of the table", what, got, 2*pagesPerDay)
 		}
 	}
@@ -161,7 +164,7 @@ func TestQueriesOnAnAgedTable(t *testing.T) {
 
 	slow := &meteredPool{DB: pool, isBRINSlow: true}
 	slow.wantNewestKey(t, old)
-	if slow.read.expiryIndex == 0 || slow.read.table > 2*pagesPerDay {
+	if !slow.read.scannedExpiryIndex() || slow.read.table > 2*pagesPerDay {
 		t.Errorf("an old time: read %+v, want the expiry index and up to %d pages of the table", slow.read, 2*pagesPerDay)
 	}
 
