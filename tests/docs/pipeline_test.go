@@ -53,7 +53,7 @@ func TestReadinessProbeFindsAMissingGrant(t *testing.T) {
 
 func TestExportAfterASquashWritesOnlyNewMigrations(t *testing.T) {
 	t.Parallel()
-	prefix := regexp.MustCompile("squash your migrations, copy the lines that begin with `(.*?)`").FindStringSubmatch(documents(t)["docs/migrations.md"])[1]
+	prefix := regexp.MustCompile("Squashing.+ Copy the lines that begin with `(.*?)`").FindStringSubmatch(documents(t)["docs/reference/schema.md"])[1]
 	for name, options := range map[string][]migrations.Option{
 		"postgres":    nil,
 		"partitioned": {migrations.WithPartitions(4)},
