@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,6 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
 // Invalid input is rejected with an error that names it. An unrelated table is not modified.
@@ -259,6 +261,25 @@ func TestCommandsOnCitus(t *testing.T) {
 		{args: "sweep --json --retention 30d --source other=2d --yes", want: `"deleted": 20,`},
 		{args: "forget shop evt_1 --yes"},
 		{args: "stats --json", want: `"keys": 9`},
+	})
+}
+
+// A worker would read the coordinator's 02/01/2026 as the first of February.
+func TestListIgnoresDateStyleOnCitus(t *testing.T) {
+	t.Parallel()
+	dsn, err := url.Parse(testdb.Citus(t).DSN(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	settings := dsn.Query()
+	settings.Set("datestyle", "SQL,DMY")
+	testsql.Exec(t, dsn.String(), keysAround(t, "shop", longAgo, day))
+	dsn.RawQuery = settings.Encode()
+
+	const period = " --since 2026-01-02T03:00:00Z --until 2026-01-02T04:00:00Z"
+	runSteps(t, dsn.String(), []step{
+		{args: "list" + period, want: "evt_20"},
+		{args: "list evt_2" + period, want: "evt_20"},
 	})
 }
 

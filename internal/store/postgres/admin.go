@@ -29,9 +29,11 @@ func (a admin) pool() store.Querier { return a.db.Statement.ConnPool }
 
 // setLimits limits the lock waits and the cost of a transaction's statements. They often run during an incident, and
 // must not make it worse. Sequential scans are disabled so that the queries use an index. That inflates the estimated
-// cost enough to trigger JIT compilation, so JIT is disabled too.
+// cost enough to trigger JIT compilation, so JIT is disabled too. Citus sends times to its workers in the session's
+// DateStyle, and they can misread any but ISO.
 const setLimits = `SELECT set_config('lock_timeout', '500ms', true), set_config('statement_timeout', '5s', true),
-  set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true), set_config('max_parallel_workers_per_gather', '0', true)`
+  set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true), set_config('max_parallel_workers_per_gather', '0', true),
+  set_config('DateStyle', 'ISO', true)`
 
 // bounded calls query in a read-only transaction with the limits of setLimits.
 func bounded[T any](ctx context.Context, db *gorm.DB, query func(store.Querier) (T, error)) (result T, err error) {
