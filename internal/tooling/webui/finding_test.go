@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -40,5 +41,20 @@ func TestEachDocumentedFindingHasASummary(t *testing.T) {
 	slices.Sort(documented)
 	if got := slices.Sorted(maps.Keys(summaries)); !slices.Equal(got, documented) {
 		t.Errorf("got summaries for %q, want %q", got, documented)
+	}
+}
+
+func TestCriticalFindingsComeFirst(t *testing.T) {
+	t.Parallel()
+	health := &store.HealthReport{Findings: []store.Finding{
+		{Check: "overdue-keys", Severity: store.Warning},
+		{Check: store.CheckDeletedEarly, Severity: store.Critical},
+	}}
+	var html strings.Builder
+	if err := pageTemplate.ExecuteTemplate(&html, "overview", &page{Report: &triage.Report{HealthReport: health}, Backlog: &backlog{}}); err != nil {
+		t.Fatal(err)
+	}
+	if !regexp.MustCompile(`(?s)#deleted-early".*#overdue-keys"`).MatchString(html.String()) {
+		t.Errorf("want the critical finding, and then the warning, in\n%s", &html)
 	}
 }
