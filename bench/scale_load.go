@@ -70,7 +70,7 @@ type largeTable struct{ keys int }
 
 const retention = 30 * 24 * time.Hour
 
-func (t largeTable) database() string { return fmt.Sprintf("keys_%d", t.keys) }
+func (t largeTable) database() string { return fmt.Sprintf("aged_%d", t.keys) }
 
 func (t largeTable) expired() int { return t.keys / 10 }
 
