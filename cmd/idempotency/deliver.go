@@ -169,8 +169,8 @@ type delivery struct {
 	// abort ends the run with an error.
 	abort context.CancelCauseFunc
 
-	// readingLarge is held while a response is read beyond its share of the limit.
-	readingLarge sync.Mutex
+	// bodies reads the responses, and enforces their limit.
+	bodies *input.Set
 
 	mu        sync.Mutex
 	responses responseGroups
@@ -180,6 +180,7 @@ func (d *delivery) run(command *cobra.Command) error {
 	ctx, abort := context.WithCancelCause(command.Context())
 	defer abort(nil)
 	d.abort = abort
+	d.bodies = input.NewSet("the total size of the distinct responses", input.MaxBytes)
 	if err := d.validate(); err != nil {
 		return err
 	}
@@ -324,13 +325,11 @@ func isHTTPURL(text string) bool {
 	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
 }
 
-func (d *delivery) concurrency() int { return min((d.times+1)/2, maxConcurrent) }
-
 // sendAll sends half of the deliveries concurrently. If the endpoint responded to any, it sends the rest sequentially.
 func (d *delivery) sendAll(ctx context.Context) {
 	defer d.client.CloseIdleConnections()
 	var wg sync.WaitGroup
-	concurrent := d.concurrency()
+	concurrent := min((d.times+1)/2, maxConcurrent)
 	for range concurrent {
 		wg.Go(func() { d.send(ctx) })
 	}
@@ -382,15 +381,12 @@ func (d *delivery) send(ctx context.Context) {
 		}
 		got = response{Kind: kindNone, Body: err.Error()}
 	}
+	d.mu.Lock() // Redaction can copy a large body, so it needs the lock too.
+	defer d.mu.Unlock()
 	if d.secret != "" { // An endpoint may echo the request.
 		got.Body = strings.ReplaceAll(got.Body, d.secret, "[redacted]")
 	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
 	d.responses = d.responses.add(got, took)
-	if d.responses.bodyBytes() > input.MaxBytes {
-		d.abort(&input.TooLargeError{Name: "the total size of the distinct responses", Limit: input.MaxBytes})
-	}
 }
 
 func (d *delivery) post(ctx context.Context) (response, error) {
@@ -403,23 +399,11 @@ func (d *delivery) post(ctx context.Context) (response, error) {
 		return response{}, errors.Unwrap(err) // The *url.Error would print the URL.
 	}
 	defer func() { _ = resp.Body.Close() }()
-	body, err := d.readResponse(resp.Body)
+	body, err := d.bodies.Read(resp.Body)
 	if err != nil {
 		return response{}, err
 	}
-	return response{Kind: classify(resp), Status: resp.StatusCode, Body: string(body)}, nil
-}
-
-// readResponse lets only one response at a time exceed its share of the limit, which concurrency would otherwise multiply.
-func (d *delivery) readResponse(body io.Reader) ([]byte, error) {
-	share := input.MaxBytes / d.concurrency()
-	start, err := io.ReadAll(io.LimitReader(body, int64(share)))
-	if err != nil || len(start) < share {
-		return start, err
-	}
-	d.readingLarge.Lock()
-	defer d.readingLarge.Unlock()
-	return input.Read(io.MultiReader(bytes.NewReader(start), body), "a response", input.MaxBytes)
+	return response{Kind: classify(resp), Status: resp.StatusCode, Body: body}, nil
 }
 
 func classify(resp *http.Response) responseKind {
@@ -733,14 +717,6 @@ func (groups responseGroups) count(kind responseKind) (total int) {
 		if group.Kind == kind {
 			total += group.Count
 		}
-	}
-	return total
-}
-
-// bodyBytes returns the size of the bodies that the groups keep.
-func (groups responseGroups) bodyBytes() (total int) {
-	for _, group := range groups {
-		total += len(group.Body)
 	}
 	return total
 }

@@ -13,6 +13,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -46,7 +47,7 @@ func TestResponsesAreLimited(t *testing.T) {
 		status    int
 		want      string
 	}{
-		{mebibytes: 257, variants: 1, status: 1, want: "a response exceeds the limit of 256 MiB"},
+		{mebibytes: 257, variants: 1, status: 1, want: "the distinct responses exceeds the limit of 256 MiB"},
 		{mebibytes: 14, variants: 20, status: 1, want: "the distinct responses exceeds the limit of 256 MiB"},
 		{mebibytes: 14, variants: 1, status: 0, want: "PASSED"},
 		{mebibytes: 26, variants: 2, status: 2, want: "2 different responses"},
@@ -63,5 +64,27 @@ func TestResponsesAreLimited(t *testing.T) {
 			t.Errorf("got this output, want %q:\n%s", c.want, out)
 		}
 		server.Close()
+	}
+}
+
+// A response that waited for the others to end would use up its timeout.
+func TestLargeResponsesAreReadConcurrently(t *testing.T) {
+	const concurrent = 3
+	body := bytes.Repeat([]byte("x"), input.MaxBytes/2+1) // A replay must not count as a second body.
+	var requests, written atomic.Int64
+	allWritten := make(chan struct{})
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if requests.Add(1) > 1 {
+			w.Header().Set("Idempotent-Replayed", "true")
+		}
+		_, _ = w.Write(body)
+		if written.Add(1) == concurrent {
+			close(allWritten)
+		}
+		<-allWritten
+	}))
+	defer server.Close()
+	if out := deliverTo(t, 0, server.URL, "--sender", "api", "--times", strconv.Itoa(2*concurrent)); !strings.Contains(out, "PASSED") {
+		t.Errorf("got this output, want PASSED:\n%s", out)
 	}
 }
