@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gin-gonic/gin v1.9.1
-	github.com/gorm-idempotency/idempotency v0.0.0-20270101043750-1eae145fc43f
+	github.com/gorm-idempotency/idempotency v0.0.0-20270101054437-5560a22332e4
 	gorm.io/gorm v1.26.1
 )
 

@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyotel
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20270101043750-1eae145fc43f
+	github.com/gorm-idempotency/idempotency v0.0.0-20270101054437-5560a22332e4
 	go.opentelemetry.io/otel v1.45.0
 	go.opentelemetry.io/otel/metric v1.45.0
 	go.opentelemetry.io/otel/sdk v1.45.0
