@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"math"
 	"strings"
 	"testing"
 	"time"
@@ -314,7 +315,7 @@ func TestSweeperRejectsInvalidConfigAndSchema(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		for _, config := range []idempotency.SweeperConfig{
 			{BatchSize: -1},
-			{BatchSize: 1 << 31},
+			{BatchSize: math.MaxInt},
 			{MaxBatches: -1},
 			{Pause: -1},
 			{Interval: -1},
