@@ -1,4 +1,4 @@
-# Runs the default steps of .ci/run. Check this file with ".ci/run workflows".
+# Runs the default steps of .ci/run, and the quick tests on other platforms. Check this file with ".ci/run workflows".
 name: CI
 
 on:
@@ -46,3 +46,43 @@ jobs:
           restore-keys: go-
 
       - run: .ci/run
+
+  platforms:
+    strategy:
+      fail-fast: false
+      matrix:
+        # Naming the databases makes a server that does not start a failure. The tests start none on Windows.
+        include:
+          - runner: windows-2025
+            databases: sqlite
+          - runner: macos-15
+            databases: postgres,sqlite
+          - runner: ubuntu-24.04-arm
+            databases: postgres,sqlite
+
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+
+    env:
+      IDEMPOTENCY_TEST_DATABASES: ${{ matrix.databases }}
+
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+
+      - if: runner.os == 'macOS'
+        run: brew install postgresql@17
+
+      - if: runner.os == 'Linux'
+        run: sudo apt-get update -q && sudo apt-get install -q -y --no-install-recommends postgresql
+
+      # An editor that is started from the Dock has no locale, without which Homebrew's server does not start.
+      - shell: bash
+        run: |
+          unset LANG LC_ALL LC_CTYPE
+          go test ./...
