@@ -34,8 +34,8 @@ type searchPath struct {
 }
 
 // firstSchemaSQL is an expression for the first schema in the search path that could hold a tenant's tables. It skips
-// the system's schemas, and "$user" unless the role has a schema, because the default path begins with that. The cast to
-// name truncates an entry as the server does.
+// the system's schemas, and "$user" unless the role has a schema, because the default path begins with that. It also skips
+// "\$user", with which Supabase's default path begins. The cast to name truncates an entry as the server does.
 const firstSchemaSQL = `coalesce((
   SELECT entry::text
   FROM pg_catalog.regexp_matches(pg_catalog.current_setting('search_path'), '"((?:[^"]|"")*)"|([^"[:space:],]+)', 'g')
@@ -43,7 +43,7 @@ const firstSchemaSQL = `coalesce((
        LATERAL (SELECT coalesce(pg_catalog.replace(parts[1], '""', '"'), pg_catalog.lower(parts[2] COLLATE "C"))::name) AS parsed (named),
        LATERAL (SELECT CASE WHEN named <> '$user' THEN named
                 ELSE (SELECT nspname FROM pg_catalog.pg_namespace WHERE nspname = current_user) END) AS resolved (entry)
-  WHERE pg_catalog.left(entry, 3) <> 'pg_'
+  WHERE pg_catalog.left(entry, 3) <> 'pg_' AND entry <> (pg_catalog.chr(92) || '$user')
   ORDER BY rank LIMIT 1), current_schema()::text, '')`
 
 // searchPathQuery selects the first and the current schema, and the first two schemas with a table named $1.

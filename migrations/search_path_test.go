@@ -100,6 +100,18 @@ func TestUpKeepsAndReportsATableInALaterSchema(t *testing.T) {
 	assertEqual(t, "relations", queryLines(t, admin, relationsQuery), before)
 }
 
+// The search path of Supabase's default role begins with an entry that names no schema.
+func TestSupabasesSearchPathIsNotATenants(t *testing.T) {
+	t.Parallel()
+	config, _ := installedInPublic(t)
+	supabase := openPool(t, withSetting(config, "search_path", `"\$user", public, extensions`))
+	assertNoWarning(t, supabase)
+	assertNoWarning(t, supabase, migrations.WithSchemaPerTenant())
+
+	tenant := openPool(t, withSetting(config, "search_path", `"\$user", missing, public`))
+	assertWarns(t, tenant, "ambiguous search path", "missing")
+}
+
 // The test is not parallel, because it redirects the default logger.
 func TestUpWarnsWithTheDefaultLogger(t *testing.T) {
 	config, _ := installedInPublic(t)
