@@ -63,9 +63,9 @@ type Config struct {
 	// handler ignores its context or is recording the result of a call, and longer if the database does not respond.
 	ShutdownTimeout time.Duration
 
-	// LogErrors adds the first line of a handler's error, up to 500 characters, to the log of a failed attempt. Leave
-	// it off if your errors may quote data that must not be logged. The error is stored with the message in either
-	// case.
+	// LogErrors adds the first line of a handler's error, up to 500 characters, to the log of a failed attempt. The
+	// causes that pgx lists after a failed connection count as that line. Leave it off if your errors may quote data that
+	// must not be logged. The error is stored with the message in either case.
 	LogErrors bool
 }
 

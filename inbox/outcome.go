@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"time"
 
@@ -310,9 +311,13 @@ func (a *attempt) loggableReason(err error) string {
 	return "the handler returned an error"
 }
 
+// pgxConnectError matches the text of a failed connection if pgx has put each cause on a line of its own.
+var pgxConnectError = regexp.MustCompile("failed to connect to `.*`:(\n\t.*)+")
+
 // withFirstLine adds the first line of an error's text to its reason. The line is quoted, so that it cannot forge a log entry
 // or control a terminal.
 func withFirstLine(reason, text string) string {
+	text = pgxConnectError.ReplaceAllStringFunc(text, strings.NewReplacer("\n\t", " ").Replace)
 	line, _, _ := strings.Cut(strings.TrimSpace(text), "\n")
 	line = strings.TrimPrefix(line, "idempotency: ")
 	if line == reason {

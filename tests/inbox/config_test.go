@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5/pgconn"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
@@ -61,13 +63,30 @@ func TestLogErrorsAddsTheFirstLine(t *testing.T) {
 			if m.ID == "panics" {
 				panic("no customer")
 			}
-			return errors.New("100%s \x1b[2J\rfull\nsecond line")
+			return errors.New("100%s \x1b[2J\rfull:\n\tsecond line")
 		})
 		a.add("fails", "panics")
 		a.runOnce()
-		a.requireLogged(`the handler returned an error: "100%s \x1b[2J\rfull";`, 2) // The second is about the dead letter.
+		a.requireLogged(`the handler returned an error: "100%s \x1b[2J\rfull:";`, 2) // The second is about the dead letter.
 		a.requireLogged(`the handler panicked: "no customer";`, 2)
 		a.requireLogged("second line", 0)
+	})
+}
+
+func TestLogErrorsKeepsTheCauseOfAFailedConnection(t *testing.T) {
+	t.Parallel()
+	config, err := pgconn.ParseConfig("postgres://app@127.0.0.1/shop?sslmode=prefer") // pgx tries with and without TLS.
+	requireNoError(t, err)
+	config.DialFunc = func(context.Context, string, string) (net.Conn, error) { return nil, errors.New("no route") }
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{inbox: inbox.Config{LogErrors: true}})
+		a.Handle(jobs, func(tx *gorm.DB, _ inbox.Message) error {
+			_, err := pgconn.ConnectConfig(tx.Statement.Context, config)
+			return err
+		})
+		a.add("fails")
+		a.runOnce()
+		a.requireLogged(`dial error: no route";`, 1)
 	})
 }
 
