@@ -103,8 +103,17 @@ type expectedMessage struct {
 }
 
 // messageArgCount is the number of arguments of that INSERT. On every database they are the ID, the source, the body's
-// hash, the retention, the header and the body. Those of an ordering key follow, and begin with that key.
+// hash, the retention, the header and the body. Those of an ordering key follow, and begin with that key. On PostgreSQL, a
+// numeric checksum can come last.
 const messageArgCount = 6
+
+// anyChecksum is a sqlmock.Argument that matches such a checksum.
+type anyChecksum struct{}
+
+func (anyChecksum) Match(arg driver.Value) bool {
+	_, isNumber := arg.(int64)
+	return isNumber
+}
 
 // anyOrderingKey stands for a generated key. No real key has a control character.
 const anyOrderingKey = "\x00"
@@ -177,11 +186,16 @@ func describeOrderingKey(key driver.Value) string {
 // describeMessage describes the INSERT of a message, given its arguments.
 func describeMessage(args []driver.Value) string {
 	description := describeMessageID(args[0], args[1])
-	if len(args) > messageArgCount {
+	if len(args) > messageArgCount && isOrderingKey(args[messageArgCount]) {
 		description += describeOrderingKey(args[messageArgCount])
 	}
 	if body := args[messageArgCount-1]; body != sqlmock.AnyArg() {
 		description += shorten(" with " + describeContent("body", body))
 	}
 	return description
+}
+
+func isOrderingKey(arg driver.Value) bool {
+	_, isText := arg.(string)
+	return isText || arg == sqlmock.AnyArg()
 }

@@ -207,3 +207,68 @@ func TestInboxWithResolver(t *testing.T) {
 		})
 	}
 }
+
+// Without binary_parameters, lib/pq sends a statement and its arguments in separate round trips, which can reach different
+// server connections. Many statements then fail, but the deletion of a duplicate must not remove a new message.
+func TestInboxLosesNothingWhenPgBouncerMixesUpStatements(t *testing.T) {
+	t.Parallel()
+	const events = 300
+	direct := inboxDSN(t)
+	addNewMessagesAndDuplicates(t, openWithOrders(t, direct, gorm.Config{}), events)
+
+	pooled := startBouncer(t, direct, "transaction", 4, "server_round_robin = 0") // In a round robin, no statement would succeed.
+	mixUps := &mixUpDetector{Interface: logger.Discard}
+	db := open(t, libpqText.dialector(pooled), gorm.Config{Logger: mixUps})
+	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+	in, err := inbox.New(db, inbox.Config{MaxAttempts: 1000, PollInterval: time.Millisecond, Backoff: func(int) time.Duration { return 0 }})
+	requireNoError(t, err)
+	in.Handle("s", func(tx *gorm.DB, m inbox.Message) error { return tx.Create(&order{Event: m.ID}).Error })
+	ctx, stop := context.WithCancel(t.Context())
+	var worker sync.WaitGroup
+	defer worker.Wait()
+	defer stop()
+	worker.Go(func() { _ = in.Run(ctx) })
+
+	admin := connect(t, direct)
+	deadline := time.Now().Add(5 * longTimeout)
+	for query(t, admin, "SELECT count(*) FROM idempotency_keys_inbox") != "0" {
+		if time.Now().After(deadline) {
+			t.Fatal("the inbox is not empty")
+		}
+		time.Sleep(100 * time.Millisecond)
+		// A failed statement can leave its message reserved.
+		execute(t, admin, "UPDATE idempotency_keys_inbox SET run_at = now() WHERE run_at > now()")
+	}
+	requireQuery(t, admin, strconv.Itoa(2*events), "SELECT count(DISTINCT event) FROM orders")
+	requireQuery(t, admin, strconv.Itoa(2*events), "SELECT count(*) FROM orders")
+	if !mixUps.detected.Load() {
+		t.Error("PgBouncer mixed up no statements")
+	}
+}
+
+func addNewMessagesAndDuplicates(t *testing.T, db *gorm.DB, count int) {
+	t.Helper()
+	in, err := inbox.New(db, inbox.Config{})
+	requireNoError(t, err)
+	body := []byte(strings.Repeat("x", 70_000)) // A large payload is read separately from its reservation.
+	for n := range count {
+		duplicate := fmt.Sprint("duplicate-", n)
+		_, err := idempotency.Do(db, "s", duplicate, body, placeOrder(duplicate))
+		requireNoError(t, err)
+		requireNoError(t, in.Add(db, inbox.Message{Source: "s", ID: duplicate, Body: body}))
+		requireNoError(t, in.Add(db, inbox.Message{Source: "s", ID: fmt.Sprint("new-", n), Body: body}))
+	}
+}
+
+// mixUpDetector looks for the server's complaint about the arguments of a statement.
+type mixUpDetector struct {
+	logger.Interface
+
+	detected atomic.Bool
+}
+
+func (d *mixUpDetector) Warn(_ context.Context, message string, args ...any) {
+	if text := fmt.Sprintf(message, args...); strings.Contains(text, "08P01") || strings.Contains(text, "26000") {
+		d.detected.Store(true)
+	}
+}

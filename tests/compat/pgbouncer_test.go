@@ -39,8 +39,8 @@ var preparedSetting = sync.OnceValues(func() (string, error) {
 })
 
 // startBouncer starts PgBouncer in front of the server in dsn, with the given number of server connections. It returns
-// a DSN that reaches the same database through PgBouncer.
-func startBouncer(t testing.TB, dsn, mode string, servers int) string {
+// a DSN that reaches the same database through PgBouncer. overrides are lines of its configuration.
+func startBouncer(t testing.TB, dsn, mode string, servers int, overrides ...string) string {
 	t.Helper()
 	setting, err := preparedSetting()
 	requireNoError(t, err)
@@ -63,7 +63,8 @@ max_client_conn = 500
 server_round_robin = 1
 ignore_startup_parameters = extra_float_digits
 %s
-`, target.Host, target.Port, target.User, strings.ReplaceAll(target.Password, "'", "''"), dir, mode, servers, setting), 0o644))
+%s
+`, target.Host, target.Port, target.User, strings.ReplaceAll(target.Password, "'", "''"), dir, mode, servers, setting, strings.Join(overrides, "\n")), 0o644))
 
 	arguments := []string{"-c", "(" + pgBouncer + ") & read _; kill -9 $!; wait", "", "--quiet", config}
 	if os.Getuid() == 0 { // PgBouncer does not run as root.
