@@ -208,8 +208,7 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 			w := &wrappingPlugin{}
 			dsn := testdb.Of(t).DSN(t)
 			openDB(t, dbOptions{dsn: dsn}) // Creates the tables.
-			db, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: logger.Discard})
-			requireNoError(t, err)
+			db := openWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
 			plugins := []gorm.Plugin{w, idempotency.New(idempotency.Config{})}
 			if !first {
 				slices.Reverse(plugins)
