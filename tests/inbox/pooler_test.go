@@ -94,7 +94,9 @@ func (r *statementRecorder) recordWorker(t *testing.T, pool *sql.DB, keys store.
 	call("EndBackoff", func() error { return messages.EndBackoff(ctx, e, id.Key) })
 	call("ClearPosition", func() error { return messages.ClearPosition(ctx, e, id) })
 	call("Get", func() error { return errorOf(keys.Get(ctx, e, id.Key)) })
-	call("ReserveGroup", func() error { return errorOf(groups.ReserveGroup(ctx, e, []store.Reservation{reservation, reservation})) })
+	call("ReserveGroup", func() error {
+		return errorOf(groups.ReserveGroup(ctx, e, []store.Reservation{reservation, reservation}))
+	})
 	call("FindFreeKeys", func() error { return errorOf(groups.FindFreeKeys(ctx, e, []store.Key{id.Key})) })
 	call("CompleteGroup", func() error { return errorOf(groups.CompleteGroup(ctx, e, []store.Completion{completion})) })
 	call("Delete", func() error { return messages.Delete(ctx, e, id) })
