@@ -275,3 +275,22 @@ func poolOf(t *testing.T, db *gorm.DB) *sql.DB {
 	}
 	return pool
 }
+
+// A full cache closes statements in the background, which on MySQL would corrupt the results of the checks.
+func TestChecksBypassTheStatementCache(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		prepared := &gorm.Session{PrepareStmt: true}
+		db := testsql.Open(t, testdb.Of(t).DSN(t)).Session(prepared).Session(prepared)
+		cache := db.Statement.ConnPool.(*gorm.PreparedStmtDB)
+		if _, err := doctor.Inspect(t.Context(), db); err != nil {
+			t.Fatal(err)
+		}
+		if cached := cache.Stmts.Keys(); len(cached) > 0 {
+			t.Errorf("got the cached statements %q, want none", cached)
+		}
+		if db.Statement.ConnPool != cache {
+			t.Error("the application's handle has lost its cache")
+		}
+	})
+}
