@@ -6,7 +6,6 @@ import (
 	"encoding/hex"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"gorm.io/gorm"
@@ -217,18 +216,11 @@ func (s *storedTime) Scan(column any) error {
 	return err
 }
 
-// storedTimeLayouts lists the library's layout first, then those that SQLite drivers use when other code writes a time.
-var storedTimeLayouts = []string{time.DateTime, time.DateTime + "Z07:00", time.RFC3339, time.DateTime + " -0700 MST"}
-
 // time returns the zero time for NULL and for an invalid value. One bad row must not make a whole listing fail.
 func (s *storedTime) time() time.Time {
-	text, _, _ := strings.Cut(string(*s), " m=") // time.Time.String appends the monotonic clock.
-	for _, layout := range storedTimeLayouts {
-		if parsed, err := time.Parse(layout, text); err == nil {
-			return parsed.UTC()
-		}
-	}
-	return time.Time{}
+	var parsed Time
+	_ = parsed.parse(string(*s))
+	return time.Time(parsed)
 }
 
 // now returns the time on the database's clock.

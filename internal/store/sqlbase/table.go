@@ -255,11 +255,17 @@ func (t *Time) Scan(column any) error {
 	return fmt.Errorf("cannot read a timestamp from type %T", column)
 }
 
+// storedTimeLayouts lists the library's layout first, then those that SQLite drivers use when other code writes a time.
+// time.Parse also accepts a fraction of a second.
+var storedTimeLayouts = []string{time.DateTime, time.DateTime + "Z07:00", time.RFC3339, time.DateTime + " -0700 MST"}
+
 func (t *Time) parse(text string) error {
-	parsed, err := time.Parse(time.DateTime, strings.TrimSuffix(text, "+00:00")) // Parse accepts a fraction of a second.
-	if err != nil {
-		return err //nolint:wrapcheck // database/sql adds the name of the column.
+	text, _, _ = strings.Cut(text, " m=") // time.Time.String appends the monotonic clock.
+	for _, layout := range storedTimeLayouts {
+		if parsed, err := time.Parse(layout, text); err == nil {
+			*t = Time(parsed.UTC())
+			return nil
+		}
 	}
-	*t = Time(parsed)
-	return nil
+	return fmt.Errorf("cannot read a timestamp from %q", text)
 }
