@@ -19,10 +19,6 @@ const (
 	// must not end with it, or a table called "idempotency" would share its versions with the default table.
 	versionTableSuffix = "_goose_versions"
 
-	// maxIndexPrefixLen limits the prefix of index names. PostgreSQL truncates identifiers to 63 bytes, and IF NOT EXISTS
-	// would then mistake another table's index for this table's.
-	maxIndexPrefixLen = 63 - len("_claimed_at")
-
 	// maxPartitions limits the locks that one migration needs. A partition has six relations, including its TOAST table,
 	// and by default the server's lock table has about 6,400 entries for all sessions together.
 	maxPartitions = 256
@@ -65,9 +61,9 @@ func newTarget(o options) (*target, error) {
 	if err != nil {
 		return nil, fmt.Errorf("table: %w", err)
 	}
-	if len(table.IndexPrefix()) > maxIndexPrefixLen {
+	if len(table.IndexPrefix()) > store.MaxIndexPrefixLen {
 		return nil, fmt.Errorf("table: %q is too long: the limit is %d bytes, because index names are derived from it",
-			table, maxIndexPrefixLen-len("idx_"))
+			table, store.MaxIndexPrefixLen-len("idx_"))
 	}
 	partitionsInRange := o.partitions >= 2 && o.partitions <= maxPartitions
 	if o.partitions != 0 && !partitionsInRange {

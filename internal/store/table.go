@@ -57,6 +57,10 @@ func (t Table) Quoted() string {
 	return QuoteName(t.Schema) + "." + QuoteName(t.Name)
 }
 
+// MaxIndexPrefixLen is the longest [Table.IndexPrefix] that the migrations accept. PostgreSQL would truncate a longer index
+// name, and IF NOT EXISTS would then mistake another table's index for this table's.
+const MaxIndexPrefixLen = maxIdentifierBytes - len("_claimed_at")
+
 // IndexPrefix returns the prefix of the table's index names under GORM's default naming strategy. With other
 // names, AutoMigrate would create each index a second time.
 func (t Table) IndexPrefix() string { return "idx_" + strings.ReplaceAll(t.String(), ".", "_") }

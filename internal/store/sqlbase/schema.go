@@ -2,6 +2,7 @@ package sqlbase
 
 import (
 	"context"
+	"reflect"
 	"slices"
 	"time"
 
@@ -88,9 +89,10 @@ func SetColumnTypes(model *schema.Schema, types map[string]string) {
 		field.TagSettings = map[string]string{"TYPE": columnType}
 		if name == "claimed_at" || name == "expires_at" {
 			field.TagSettings["INDEX"] = "INDEX"
-			field.Tag = `gorm:"index"` // GORM reads an index's definition only from the tag.
+			field.Tag = reflect.StructTag(`gorm:"index:,composite:` + name + `"`) // GORM reads an index's definition only from the tag.
 		}
 	}
+	model.FieldsWithDefaultDBValue = nil // Otherwise an INSERT would name claimed_at twice.
 	const postgresOnly = "response_body"
 	model.FieldsByDBName[postgresOnly].IgnoreMigration = true
 	model.DBNames = slices.DeleteFunc(model.DBNames, func(name string) bool { return name == postgresOnly })
