@@ -100,7 +100,7 @@ func exportedNames(t *testing.T) nameSet {
 		module, module + "/doctor", module + "/gormtest", module + "/migrations", module + "/pipeline", module + "/tickets", module + "/webhook",
 		module + "/inbox", module + "/internal/delivery", module + "/internal/txscope", module + "/internal/store/postgres", module + "/internal/store",
 		"context", "database/sql/driver", "errors", "fmt", "net/http", "regexp", "sync", "time",
-		"gorm.io/driver/postgres", "gorm.io/gorm", "github.com/DATA-DOG/go-sqlmock",
+		"gorm.io/driver/postgres", "gorm.io/gorm", "gorm.io/gorm/schema", "github.com/DATA-DOG/go-sqlmock",
 	} {
 		pkg, err := compiled.Import(importPath)
 		requireNoError(t, err)
