@@ -46,6 +46,8 @@ func statementError(operation string, err error) error {
 		return store.MissingTableError(operation, err)
 	case isSchemaMismatch(err):
 		return store.OutdatedSchemaError(operation, err)
+	case operation == opStoreResponse: // A slow handler or its response may have caused the loss of the connection.
+		return fmt.Errorf("idempotency: %s: %w", operation, err)
 	}
 	return fmt.Errorf("idempotency: %s: %w", operation, store.MarkIfConnectionLost(err))
 }
