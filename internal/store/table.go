@@ -61,8 +61,8 @@ func (t Table) Quoted() string {
 // name, and IF NOT EXISTS would then mistake another table's index for this table's.
 const MaxIndexPrefixLen = maxIdentifierBytes - len("_claimed_at")
 
-// IndexPrefix returns the prefix of the table's index names under GORM's default naming strategy. With other
-// names, AutoMigrate would create each index a second time.
+// IndexPrefix returns the prefix of the table's index names under GORM's default naming strategy. The migrations
+// and the model use the same names, because AutoMigrate would otherwise create each index a second time.
 func (t Table) IndexPrefix() string { return "idx_" + strings.ReplaceAll(t.String(), ".", "_") }
 
 // QuoteName quotes any identifier as standard SQL does.

@@ -2,7 +2,6 @@ package sqlbase
 
 import (
 	"context"
-	"reflect"
 	"slices"
 	"time"
 
@@ -89,7 +88,7 @@ func SetColumnTypes(model *schema.Schema, types map[string]string) {
 		field.TagSettings = map[string]string{"TYPE": columnType}
 		if name == "claimed_at" || name == "expires_at" {
 			field.TagSettings["INDEX"] = "INDEX"
-			field.Tag = reflect.StructTag(`gorm:"index:,composite:` + name + `"`) // GORM reads an index's definition only from the tag.
+			field.Tag = `gorm:"index:,"` // GORM reads an index's definition only from the tag.
 		}
 	}
 	model.FieldsWithDefaultDBValue = nil // Otherwise an INSERT would name claimed_at twice.
