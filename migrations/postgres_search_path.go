@@ -43,7 +43,7 @@ const firstSchemaSQL = `coalesce((
        LATERAL (SELECT coalesce(pg_catalog.replace(parts[1], '""', '"'), pg_catalog.lower(parts[2] COLLATE "C"))::name) AS parsed (named),
        LATERAL (SELECT CASE WHEN named <> '$user' THEN named
                 ELSE (SELECT nspname FROM pg_catalog.pg_namespace WHERE nspname = current_user) END) AS resolved (entry)
-  WHERE pg_catalog.left(entry, 3) <> 'pg_' AND entry <> (pg_catalog.chr(92) || '$user')
+  WHERE pg_catalog.left(entry, 3) <> 'pg_' AND entry <> E'\\$user'
   ORDER BY rank LIMIT 1), current_schema()::text, '')`
 
 // searchPathQuery selects the first and the current schema, and the first two schemas with a table named $1.
