@@ -495,7 +495,9 @@ func testTimeout(f *fixture) {
 	c.timeout = time.Nanosecond
 
 	tx, err := c.standaloneBeginner().Begin(context.WithoutCancel(f.ctx), time.Now())
-	if err == nil { // The store has delayed BEGIN.
+	if err == nil { // The store has delayed BEGIN, or the clock has not advanced yet.
+		const windowsClockTick = 16 * time.Millisecond
+		time.Sleep(3 * windowsClockTick)
 		_, err = claimOne(tx, key)
 		f.noError("Rollback", tx.Rollback())
 	}
