@@ -10,6 +10,7 @@ import (
 	"net"
 	"net/url"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -195,7 +196,11 @@ func TestDecidePausesWhenTheServerEndsAHandlersSession(t *testing.T) {
 			killSession(t, admin.WithContext(idempotency.WithoutScope(t.Context())), uint32(session))
 			return insertOrder(tx, "e")
 		})
-		assertDecision(t, err, idempotency.Pause)
+		want := idempotency.Pause
+		if runtime.GOOS == "windows" && errors.As(err, new(*net.OpError)) {
+			want = idempotency.Retry // A reset discards the server's unread error there.
+		}
+		assertDecision(t, err, want)
 	}, testdb.PostgreSQL)
 }
 
