@@ -97,7 +97,7 @@ func TestEverySetting(t *testing.T) {
 				if !applies || s.omitted != "" {
 					continue
 				}
-				t.Run(group.name+"/"+s.field+"/"+b.name, func(t *testing.T) {
+				t.Run(b.name+"/"+group.name+"/"+s.field, func(t *testing.T) {
 					t.Parallel()
 					a := newAppSettings(t, b)
 					a.apply(group, s)
