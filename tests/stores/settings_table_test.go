@@ -127,6 +127,18 @@ var namingSettings = []setting{
 	{field: "IdentifierMaxLength", value: 24},
 }
 
+// registerAlias registers a driver under a second name, which differs from its dialector's default, and returns that.
+func registerAlias(driverName string) string {
+	pool, err := sql.Open(driverName, "")
+	if err != nil {
+		panic(err)
+	}
+	defer pool.Close()
+	alias := "alias of " + driverName
+	sql.Register(alias, pool.Driver())
+	return alias
+}
+
 // existingPool opens the pool for a dialector's field Conn.
 func existingPool(driverName string) valueOf {
 	return func(a *appSettings) any {
@@ -150,7 +162,7 @@ var postgresSettings = []setting{
 }
 
 var mysqlSettings = []setting{
-	{field: "DriverName", value: "mysql"},
+	{field: "DriverName", value: registerAlias("mysql")},
 	{field: "ServerVersion", value: "8.0.36", with: func(a *appSettings) { a.mysql.SkipInitializeWithVersion = true }},
 	{field: "DSN", omitted: setByEveryCase},
 	{field: "DSNConfig", omitted: "each of its fields has a case"},
@@ -204,7 +216,7 @@ var mysqlDriverSettings = []setting{
 // sqliteSettings are those of both dialectors for SQLite.
 func sqliteSettings(driverName string) []setting {
 	return []setting{
-		{field: "DriverName", value: driverName},
+		{field: "DriverName", value: registerAlias(driverName)},
 		{field: "DSN", omitted: setByEveryCase},
 		{field: "Conn", value: existingPool(driverName)},
 	}
