@@ -348,3 +348,18 @@ func TestEveryEndpointWarnsOfAnInvalidIgnore(t *testing.T) {
 		}
 	})
 }
+
+// SQLite's own functions cannot read the format in which modernc.org/sqlite writes a time.Time, so no worker could reserve
+// the message.
+func TestUnusableDueTimeIsReported(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.Handle(jobs, func(*gorm.DB, inbox.Message) error { return nil })
+		a.add("copied")
+		requireNoError(t, a.db.Exec("UPDATE idempotency_keys_inbox SET run_at = '2020-01-01 00:00:00 +0000 UTC'").Error)
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		requireContains(t, fmt.Sprint(a.RunOnce(ctx)), "run_at must be")
+	}, testdb.SQLite)
+}

@@ -129,7 +129,7 @@ FROM (SELECT event_id, source, body_hash, running, attempts, pauses, run_at, rec
 			hash, orderingKey []byte
 		)
 		err := rows.Scan(&m.EventID, &m.Source, &hash, &m.Running, &m.Attempts, &m.Pauses, &orderingKey,
-			(*Time)(&m.RunAt), (*Time)(&m.ReceivedAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil), (*Time)(&m.ReadAt))
+			(*dueTime)(&m.RunAt), (*Time)(&m.ReceivedAt), (*optionalTime)(&m.FailedAt), (*optionalTime)(&m.SafeUntil), (*Time)(&m.ReadAt))
 		copy(m.BodyHash[:], hash)
 		m.OrderingKey = string(orderingKey)
 		due = append(due, m)
@@ -262,6 +262,21 @@ func (i Inbox) whereUnchanged() string { return whereMessage + " AND " + i.RunAt
 // messageArgs returns the event ID, the source and the body's hash, followed by more.
 func messageArgs(id store.MessageID, more ...any) []any {
 	return append([]any{id.EventID, id.Source, id.BodyHash[:]}, more...)
+}
+
+// dueTime scans run_at for a worker, and accepts fewer formats than [Time]. The poll compares that column as text, and Reserve as
+// a time, so with another format a message could be due forever.
+type dueTime time.Time
+
+// Scan implements sql.Scanner.
+func (t *dueTime) Scan(column any) error {
+	var text sql.NullString
+	if _, isParsed := column.(time.Time); !isParsed && text.Scan(column) == nil {
+		if _, err := time.Parse(time.DateTime, strings.TrimSuffix(text.String, "+00:00")); err != nil {
+			return fmt.Errorf("run_at must be in UTC, in the format %s: %w", TimeLayout, err)
+		}
+	}
+	return (*Time)(t).Scan(column)
 }
 
 // TimeText is a time in TimeLayout. Drivers send it as a string.
