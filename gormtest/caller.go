@@ -73,7 +73,7 @@ func goroutinePositions(label string) []string {
 // handler's goroutine the labels of the call's context, and the code under test may have replaced that context.
 func unlabelledPositions() []string {
 	return positionsWhere(func(goroutine string) bool {
-		return strings.Contains(goroutine, "gormtest.(*harness).run+") && !strings.Contains(goroutine, `"gormtest":`)
+		return strings.Contains(goroutine, "gormtest.(*task).run+") && !strings.Contains(goroutine, `"gormtest":`)
 	})
 }
 

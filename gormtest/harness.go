@@ -3,10 +3,8 @@ package gormtest
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
-	"runtime/pprof"
 	"slices"
 	"strings"
 	"testing"
@@ -17,13 +15,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-const (
-	// cancelGrace is how long a delivery that has timed out gets to return after its context is cancelled.
-	cancelGrace = 2 * time.Second
-
-	// goroutineGrace is how long the goroutines that a delivery started may outlive it.
-	goroutineGrace = 5 * time.Second
-)
+// goroutineGrace is how long the goroutines that a delivery started may outlive it.
+const goroutineGrace = 5 * time.Second
 
 // harness runs the code under test for [Hammer] and [CrashPoints]. Its recorder logs what the code sends, and its
 // journal what changes in the database.
@@ -63,72 +56,22 @@ func (h *harness) close() {
 	}
 }
 
-// fatalError reports a delivery that panicked, exited its goroutine or timed out, which ends the test. Any other error
-// is a rejection that the sender would retry.
-type fatalError string
-
-func (e fatalError) Error() string { return string(e) }
-
-func isFatal(err error) bool {
-	var fatal fatalError
-	return errors.As(err, &fatal)
-}
-
-// deliveryResult is the outcome of one delivery.
-type deliveryResult struct {
-	response string
-	err      error
-}
-
-// deliver makes one delivery and returns its encoded response. The code under test runs in its own goroutine, because
-// it may call runtime.Goexit or never return.
-func (h *harness) deliver(db *gorm.DB, event int) (response string, err error) {
-	ctx, cancel := context.WithCancel(h.t.Context())
-	defer cancel()
-	done := make(chan deliveryResult, 1)
-	go pprof.Do(ctx, pprof.Labels("gormtest", h.id), func(ctx context.Context) { h.run(ctx, db, event, done) })
-	select {
-	case result := <-done:
-		return result.response, result.err
-	case <-time.After(h.deliveryTimeout()):
-	}
-
-	positions := goroutinePositions(h.id)
-	if len(positions) == 0 {
-		positions = unlabelledPositions()
-	}
-	cancel()
-	select {
-	case <-done: // Code that respects its context ends before the test does.
-	case <-time.After(cancelGrace):
-	}
-	return "", timeoutError(h.timeout, positions)
-}
-
-// timeoutError reports a delivery that did not return. It has no position if the delivery returned just after the
-// timeout, or runs only code of libraries.
-func timeoutError(timeout time.Duration, positions []string) error {
-	if len(positions) == 0 {
-		return fatalError(fmt.Sprintf("timed out after %v outside your code: if the database is slow, pass a longer WithTimeout", timeout))
-	}
-	return fatalError(fmt.Sprintf("timed out after %v at %s", timeout, strings.Join(positions, ", ")))
-}
-
-// run calls the code under test and sends one result to done, however the call ends.
-func (h *harness) run(ctx context.Context, db *gorm.DB, event int, done chan<- deliveryResult) {
-	result := deliveryResult{err: fatalError("the delivery called t.FailNow or runtime.Goexit: return an error instead")}
-	defer func() {
-		if reason := recover(); reason != nil {
-			result.err = fatalError(fmt.Sprintf("panic at %s: %v", userCaller(), reason))
+// deliver makes one delivery and returns its encoded response.
+func (h *harness) deliver(db *gorm.DB, event int) (string, error) {
+	var response string
+	delivery := startTask(h.t.Context(), h.id, func(ctx context.Context) error {
+		value, err := h.codeUnderTest(ctx, db.WithContext(ctx), event)
+		if err != nil {
+			return err
 		}
-		done <- result
-	}()
-	value, err := h.codeUnderTest(ctx, db.WithContext(ctx), event)
-	if err != nil {
-		result.err = err
-		return
+		response, err = h.encodeResponse(value)
+		return err
+	})
+	defer delivery.stop()
+	if !delivery.await(h.deliveryTimeout()) {
+		return "", delivery.timeoutError(h.timeout)
 	}
-	result.response, result.err = h.encodeResponse(value)
+	return response, delivery.err
 }
 
 // encodeResponse returns a response as comparable text, without Result.Replayed and exempt headers.
