@@ -30,6 +30,9 @@ type dialect interface {
 	// createJournal installs a journal in the database of r. db is a session on the user's pool. The result is valid
 	// even with an error, so that the caller can drop what has been created.
 	createJournal(r *Recorder, db *gorm.DB) (journal, error)
+
+	// gateSQL returns the statements of a gate on a key table. Each call uses new locks.
+	gateSQL(keys store.Table) (gateSQL, error)
 }
 
 // dialects maps the name of a GORM dialect to its implementation.

@@ -33,12 +33,18 @@
 // driver of gorm.io/driver/postgres. They open their own connections with the handle's configuration, but without its
 // pool options, its Tracer, or pipelining.
 //
+// # Race tests
+//
+// Other code reads the old rows until a handler commits. [Overlap] holds one commit while it runs such code, so a lost
+// update shows in every run. It uses your own handle.
+//
 // # SQLite and MySQL
 //
 // The assertions and these tests also accept your own handle on SQLite 3.37 or later, MySQL or MariaDB, and then start
 // no server. Register the plugin and run the migrations first.
 //
-//   - SQLite has one writer, so handlers do not race, and a write outside the handler's transaction fails.
+//   - SQLite has one writer, so handlers do not race, and a write outside the handler's transaction fails. [Overlap]
+//     does not support it.
 //   - An in-memory SQLite database has one connection. A read or write outside the handler's transaction blocks until
 //     the timeout of [WithTimeout].
 //   - A crash is simulated with a rollback, after which the code under test cannot use its connection.

@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// Option configures [Hammer], [CrashPoints], [Record] and [RequireSingleConn].
+// Option configures [Hammer], [CrashPoints], [Overlap], [Record] and [RequireSingleConn].
 type Option func(*settings)
 
 type settings struct {

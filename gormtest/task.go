@@ -53,6 +53,15 @@ func (t *task) await(timeout time.Duration) bool {
 	}
 }
 
+func (t *task) hasEnded() bool {
+	select {
+	case <-t.done:
+		return true
+	default:
+		return false
+	}
+}
+
 // stop cancels the task's context. Code that respects its context then ends before the test does.
 func (t *task) stop() {
 	t.cancel()

@@ -1,6 +1,8 @@
 package compat_test
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -197,6 +199,40 @@ func TestWritePatternsThroughPgBouncer(t *testing.T) {
 			db := open(t, d.dialector(startBouncer(t, dsn, "transaction", 10)), gorm.Config{NowFunc: fixedTime})
 			requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
 			runWritePatterns(t, dsn, db, without...)
+		})
+	}
+}
+
+// gormtest.Overlap works with each driver, and its lock stays on one server connection behind PgBouncer.
+func TestOverlapShowsALostUpdateWithEachDriver(t *testing.T) {
+	t.Parallel()
+	readAndSave := func(db *gorm.DB) error {
+		var total int
+		if err := db.Raw("SELECT total FROM counter").Scan(&total).Error; err != nil {
+			return err
+		}
+		return db.Exec("UPDATE counter SET total = ?", total+1).Error
+	}
+	for _, d := range drivers {
+		t.Run(d.name, func(t *testing.T) {
+			t.Parallel()
+			dsn := gormtest.DSN(t)
+			admin := connect(t, dsn)
+			execute(t, admin, "CREATE TABLE counter AS SELECT 0 AS total")
+			if suitsPooler := d.name == pgxExec.name || d.name == pgxSimple.name || d.name == libpqBinary.name; suitsPooler {
+				dsn = startBouncer(t, dsn, "transaction", 4)
+			}
+			db := open(t, d.dialector(dsn), gorm.Config{})
+			requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+			deliver := func(ctx context.Context) error {
+				_, err := idempotency.Do(db.WithContext(ctx), "s", "evt", nil, readAndSave)
+				return err
+			}
+			other := func(ctx context.Context) error { return readAndSave(db.WithContext(ctx)) }
+			requireNoError(t, errors.Join(gormtest.Overlap(t, db, deliver, other)))
+			requireQuery(t, admin, "1", "SELECT total FROM counter")
+			requireQuery(t, admin, "0", `SELECT count(*) FROM pg_locks JOIN pg_database ON database = oid
+				WHERE locktype = 'advisory' AND datname = current_database()`)
 		})
 	}
 }

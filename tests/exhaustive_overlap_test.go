@@ -1,0 +1,93 @@
+//go:build exhaustive
+
+package tests
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+func sleepInDatabase(t *testing.T, db *gorm.DB, seconds int) error {
+	return db.Exec(perDatabase[string]{postgres: "SELECT pg_sleep(?)", mysql: "DO SLEEP(?)"}.of(t), seconds).Error
+}
+
+// The statement takes longer than the limit for a wait that the database cannot show.
+func TestOverlapWaitsForASlowStatement(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		slow := func(db *gorm.DB) error { return errors.Join(sleepInDatabase(t, db, 4), readAndSave(db)) }
+		runOverlap(t, db, asEvent(db, "first", readAndSave), asEndpoint(db, slow)).requireEvidence(t)
+		assertBalance(t, db, 1, 1)
+	}, testdb.RowLocks)
+}
+
+func TestOverlapStaysWithinTheHandlerTimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{config: idempotency.Config{HandlerTimeout: 1900 * time.Millisecond}})
+		store := creditWithMutex(idempotency.Lock)
+		runOverlap(t, db, asEvent(db, "first", store), asEvent(db, "second", store)).requireSuccess(t)
+		assertBalance(t, db, 1, 2)
+	}, testdb.RowLocks)
+}
+
+// The handlers ignore their context, so their transactions stay open, and would keep the trigger from being dropped.
+func TestOverlapFailsAndCleansUpAfterAHang(t *testing.T) {
+	t.Parallel()
+	const position = "timed out after 3s at .*exhaustive_overlap_test.go:[0-9]+"
+	timeout := gormtest.WithTimeout(3 * time.Second)
+	hangs := func(t *testing.T, db *gorm.DB) overlapFunc {
+		return func(ctx context.Context) error {
+			return viaDo(db.WithContext(context.WithoutCancel(ctx)), "hangs", func(*gorm.DB) error {
+				<-t.Context().Done()
+				return t.Context().Err()
+			})
+		}
+	}
+	testdb.Each(t, func(t *testing.T) {
+		t.Run("deliver", func(t *testing.T) {
+			t.Parallel()
+			db := openWallets(t, dbOptions{})
+			runOverlap(t, db, hangs(t, db), doNothing, timeout).assertFailure(t, "deliver did not reach the commit of a new key: "+position+"$")
+			requireNoGate(t, db)
+		})
+		t.Run("other", func(t *testing.T) {
+			t.Parallel()
+			db := openWallets(t, dbOptions{})
+			runOverlap(t, db, asEvent(db, "1", atomicAdd), hangs(t, db), timeout).assertFailure(t, "other did not return .*"+position+"$")
+			requireNoGate(t, db)
+		})
+		t.Run("statement", func(t *testing.T) {
+			t.Parallel()
+			db := openWallets(t, dbOptions{})
+			sleeps := asEvent(db, "2", func(db *gorm.DB) error { return sleepInDatabase(t, db, 600) })
+			runOverlap(t, db, asEvent(db, "1", atomicAdd), sleeps, timeout).assertFailure(t, "other did not return .*"+position+"$")
+			requireNoGate(t, db)
+		})
+	}, testdb.RowLocks)
+}
+
+// Otherwise other would get its connection only after the release, and miss the race.
+func TestOverlapFailsIfAFunctionLacksAConnection(t *testing.T) {
+	t.Parallel()
+	const want = "pool is too small: all 3 connections are in use"
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{maxConns: 3})
+		usesTwo := func(db *gorm.DB) error { return db.Transaction(func(*gorm.DB) error { return readAndSave(db) }) }
+		runOverlap(t, db, asEvent(db, "first", readAndSave), asEndpoint(db, usesTwo)).assertFailure(t, want)
+		requireNoGate(t, db)
+
+		usesThree := func(db *gorm.DB) error { return db.Transaction(func(*gorm.DB) error { return usesTwo(db) }) }
+		runOverlap(t, db, asEndpoint(db, usesThree), doNothing, gormtest.WithTimeout(3*time.Second)).assertFailure(t, want)
+		requireNoGate(t, db)
+	}, testdb.RowLocks)
+}

@@ -1,0 +1,323 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// overlapFunc is either of the functions that gormtest.Overlap runs.
+type overlapFunc = func(context.Context) error
+
+// overlapOutcome is what a call of gormtest.Overlap has returned and reported.
+type overlapOutcome struct {
+	toolFailures
+
+	log                  string
+	deliverErr, otherErr error
+}
+
+func (o *overlapOutcome) Logf(format string, args ...any) { o.log += fmt.Sprintf(format, args...) }
+
+// runOverlap calls gormtest.Overlap, and collects its failure instead of reporting it.
+func runOverlap(t *testing.T, db *gorm.DB, deliver, other overlapFunc, opts ...gormtest.Option) *overlapOutcome {
+	t.Helper()
+	outcome := &overlapOutcome{toolFailures: toolFailures{TB: t}}
+	opts = append([]gormtest.Option{gormtest.WithTimeout(longTimeout)}, opts...)
+	var running sync.WaitGroup
+	running.Go(func() { outcome.deliverErr, outcome.otherErr = gormtest.Overlap(outcome, db, deliver, other, opts...) })
+	running.Wait()
+	return outcome
+}
+
+// requireSuccess checks that Overlap passed, and that both functions returned nil.
+func (o *overlapOutcome) requireSuccess(t *testing.T) {
+	t.Helper()
+	if o.text != "" || o.deliverErr != nil || o.otherErr != nil {
+		t.Fatalf("got failure %q and the errors %v and %v, want none", o.text, o.deliverErr, o.otherErr)
+	}
+}
+
+// requireEvidence is requireSuccess for a commit that must not have been released by the time limit.
+func (o *overlapOutcome) requireEvidence(t *testing.T) {
+	t.Helper()
+	o.requireSuccess(t)
+	if o.log != "" {
+		t.Fatalf("got log %q, want a release on evidence", o.log)
+	}
+}
+
+// asEvent returns a function that calls a store in the handler of an event.
+func asEvent(db *gorm.DB, id string, store func(*gorm.DB) error) overlapFunc {
+	return func(ctx context.Context) error {
+		return viaDo(db.WithContext(ctx), id, func(tx *gorm.DB) error { return store(globalHandle(db, tx)) })
+	}
+}
+
+// asEndpoint returns a function that calls a store outside any handler.
+func asEndpoint(db *gorm.DB, store func(*gorm.DB) error) overlapFunc {
+	return func(ctx context.Context) error { return store(db.WithContext(ctx)) }
+}
+
+func readAndSave(db *gorm.DB) error { return creditWallet(db, 1) }
+func atomicAdd(db *gorm.DB) error   { return addToWallet(db, 1) }
+
+// creditOnce adds 1 to an empty wallet.
+func creditOnce(db *gorm.DB) error {
+	var w wallet
+	if err := db.Take(&w, 1).Error; err != nil || w.Balance > 0 {
+		return err
+	}
+	return atomicAdd(db)
+}
+
+func creditOnceConditionally(db *gorm.DB) error {
+	return db.Model(&wallet{ID: 1}).Where("balance = 0").Update("balance", gorm.Expr("balance + 1")).Error
+}
+
+func creditForUpdate(db *gorm.DB) error {
+	return db.Transaction(func(tx *gorm.DB) error {
+		return errors.Join(tx.Clauses(forUpdate).Take(&wallet{}, 1).Error, readAndSave(tx))
+	})
+}
+
+// creditWithMutex returns a store that has its own mutex, and locks it with lock.
+func creditWithMutex(lock func(context.Context, sync.Locker) (unlock func())) func(*gorm.DB) error {
+	var mu sync.Mutex
+	return func(db *gorm.DB) error {
+		defer lock(db.Statement.Context, &mu)()
+		return readAndSave(db)
+	}
+}
+
+func plainLock(_ context.Context, mu sync.Locker) (unlock func()) {
+	mu.Lock()
+	return mu.Unlock
+}
+
+// The same store runs in the held event, and in each kind of other code. The database shows every wait here.
+func TestOverlapShowsRacesAndPassesTheirRemedies(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openWallets(t, dbOptions{dsn: dsn})
+		oldVersion, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: db.Logger})
+		requireNoError(t, err)
+		oldPool, err := oldVersion.DB()
+		requireNoError(t, err)
+		defer oldPool.Close()
+
+		for name, c := range map[string]struct {
+			store       func(*gorm.DB) error
+			wantBalance int
+		}{
+			"race: read and save":    {store: readAndSave, wantBalance: 1},
+			"race: plain mutex":      {store: creditWithMutex(plainLock), wantBalance: 1},
+			"race: status check":     {store: creditOnce, wantBalance: 2},
+			"remedy: atomic":         {store: atomicAdd, wantBalance: 2},
+			"remedy: FOR UPDATE":     {store: creditForUpdate, wantBalance: 2},
+			"remedy: conditional":    {store: creditOnceConditionally, wantBalance: 1},
+			"no conflict: only read": {store: func(db *gorm.DB) error { return db.Take(&wallet{}, 1).Error }},
+		} {
+			for rival, other := range map[string]overlapFunc{
+				"event":       asEvent(db, "second "+name, c.store),
+				"endpoint":    asEndpoint(db, c.store),
+				"old version": asEndpoint(oldVersion, c.store),
+			} {
+				t.Run(name+"/"+rival, func(t *testing.T) {
+					mustExec(t, db, "UPDATE wallets SET balance = 0")
+					runOverlap(t, db, asEvent(db, name+rival, c.store), other).requireEvidence(t)
+					assertBalance(t, db, 1, c.wantBalance)
+				})
+			}
+		}
+		requirePoolIdle(t, db)
+	}, testdb.RowLocks)
+}
+
+func TestOverlapReleasesTheCommitForAMutex(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{maxConns: 3})
+		store := creditWithMutex(idempotency.Lock)
+		outcome := runOverlap(t, db, asEvent(db, "first", store), asEvent(db, "second", store))
+		outcome.requireSuccess(t)
+		assertBalance(t, db, 1, 2)
+		if !strings.Contains(outcome.log, "mutex") {
+			t.Errorf("got log %q, want a line about the time limit", outcome.log)
+		}
+	}, testdb.RowLocks)
+}
+
+// requireHeld checks that other runs after the handler of deliver, and sees neither its write nor a key.
+func requireHeld(t *testing.T, db *gorm.DB, deliver func(ctx context.Context, handler func(*gorm.DB) error) error) {
+	t.Helper()
+	config, err := idempotency.ConfigOf(db)
+	requireNoError(t, err)
+	countKeys := func() int { return queryValue[int](t, db, "SELECT count(*) FROM "+config.Table) }
+	keysBefore := countKeys()
+	mustExec(t, db, "UPDATE wallets SET balance = 0")
+
+	returned := make(chan struct{})
+	handler := func(tx *gorm.DB) error {
+		defer close(returned)
+		time.Sleep(100 * time.Millisecond) // A hold at the claim would start other in this time.
+		return atomicAdd(tx)
+	}
+	runOverlap(t, db, func(ctx context.Context) error { return deliver(ctx, handler) }, func(context.Context) error {
+		select {
+		case <-returned:
+		default:
+			return errors.New("the handler has not returned")
+		}
+		assertBalance(t, db, 1, 0)
+		if got := countKeys(); got != keysBefore {
+			return fmt.Errorf("got %d keys during the hold, want %d", got, keysBefore)
+		}
+		return nil
+	}).requireEvidence(t)
+	assertBalance(t, db, 1, 1)
+}
+
+func TestOverlapHoldsEveryEntryPoint(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openWallets(t, dbOptions{})
+		requireHeld(t, db, func(ctx context.Context, handler func(*gorm.DB) error) error {
+			return enter(db.WithContext(ctx), "1", handler)
+		})
+	}, testdb.RowLocks)
+}
+
+func TestOverlapHoldsTheInboxABatchAndAPreset(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{dsn: testdb.Of(t).InboxDSN(t)})
+		requireHeld(t, db, func(ctx context.Context, handler func(*gorm.DB) error) error {
+			in, err := inbox.New(db, inbox.Config{})
+			if err != nil {
+				return err
+			}
+			in.Handle("mail", func(tx *gorm.DB, _ inbox.Message) error { return handler(tx) })
+			return errors.Join(in.Add(db, inbox.Message{Source: "mail", ID: "1"}), in.RunOnce(ctx))
+		})
+		requireHeld(t, db, func(ctx context.Context, handler func(*gorm.DB) error) error {
+			_, err := idempotency.DoBatch(db.WithContext(ctx), "s", eventsOf("1", "2", "3"), func(tx *gorm.DB, _ []idempotency.Event) error {
+				return handler(tx)
+			})
+			return err
+		})
+		requireHeld(t, db, func(ctx context.Context, handler func(*gorm.DB) error) error { // It also looks up an earlier ID.
+			endpoint := webhook.Handler(db, webhook.Shopify("secret"), func(tx *gorm.DB, _ webhook.Event) error { return handler(tx) })
+			response := httptest.NewRecorder()
+			endpoint.ServeHTTP(response, gormtest.Shopify(1).Request("secret").WithContext(ctx))
+			if response.Code != http.StatusOK {
+				return errNotAcknowledged
+			}
+			return nil
+		})
+	}, testdb.RowLocks)
+}
+
+func TestOverlapUsesTheConfiguredTable(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		admin := openWallets(t, dbOptions{dsn: dsn})
+		pool, err := admin.DB()
+		requireNoError(t, err)
+		tables := map[string][]migrations.Option{"event_keys": nil}
+		if testdb.Of(t).Has(testdb.PostgreSQL) {
+			mustExec(t, admin, "CREATE SCHEMA billing")
+			tables["billing.partitioned_keys"] = []migrations.Option{migrations.WithPartitions(2)}
+		} else {
+			tables[admin.Migrator().CurrentDatabase()+".qualified_keys"] = nil
+		}
+		for table, options := range tables {
+			requireNoError(t, migrations.Up(t.Context(), pool, append(options, migrations.WithTable(table))...))
+			db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Table: table}, gorm: gorm.Config{PrepareStmt: true}})
+			requireHeld(t, db, func(ctx context.Context, handler func(*gorm.DB) error) error {
+				return viaDo(db.WithContext(ctx), "1", handler)
+			})
+		}
+	}, testdb.RowLocks)
+}
+
+// If other's own commit were held too, its later steps would run after the release.
+func TestOverlapHoldsOnlyTheFirstCommit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		runOverlap(t, db, asEvent(db, "first", readAndSave), func(ctx context.Context) error {
+			return errors.Join(asEvent(db, "unrelated", noopHandler)(ctx), asEvent(db, "second", readAndSave)(ctx))
+		}).requireEvidence(t)
+		assertBalance(t, db, 1, 1)
+	}, testdb.RowLocks)
+}
+
+func TestOverlapIgnoresAWaitForAnotherTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		unrelated := db.Begin()
+		requireNoError(t, addToWallet(unrelated, 2))
+		runOverlap(t, db, asEvent(db, "first", readAndSave), func(context.Context) error {
+			time.AfterFunc(200*time.Millisecond, func() { unrelated.Rollback() })
+			return errors.Join(addToWallet(db, 2), readAndSave(db))
+		}).requireEvidence(t)
+		assertBalance(t, db, 1, 1)
+	}, testdb.RowLocks)
+}
+
+func TestOverlapSeesAWaitForATableLock(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		alter := func(db *gorm.DB) error { return db.Exec("ALTER TABLE wallets ADD note text").Error }
+		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEndpoint(db, alter)).requireEvidence(t)
+	}, testdb.RowLocks)
+}
+
+func TestOverlapHoldsLongerThanTheSessionsLockTimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		impatient := func(db *gorm.DB) error { return errors.Join(db.Exec(testdb.Of(t).ShortLockWait).Error, atomicAdd(db)) }
+		runOverlap(t, db, asEvent(db, "first", impatient), func(context.Context) error {
+			time.Sleep(200 * time.Millisecond)
+			return nil
+		}).requireSuccess(t)
+	}, testdb.PostgreSQL)
+}
+
+func TestOverlapReturnsBothErrors(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		errAfterCommit := errors.New("after the commit")
+		outcome := runOverlap(t, db,
+			func(ctx context.Context) error {
+				return errors.Join(asEvent(db, "first", atomicAdd)(ctx), errAfterCommit)
+			},
+			asEvent(db, "second", func(db *gorm.DB) error { return errors.Join(atomicAdd(db), idempotency.ErrSkip) }),
+		)
+		assertError(t, outcome.deliverErr, errAfterCommit)
+		assertError(t, outcome.otherErr, idempotency.ErrSkip)
+		assertBalance(t, db, 1, 1)
+	}, testdb.RowLocks)
+}
