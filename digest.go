@@ -46,7 +46,8 @@ func sum256(body []byte) [32]byte { return sha256.Sum256(body) }
 // given JSON Pointers (RFC 6901). Use it for providers that change an attempt counter or reformat the payload between
 // deliveries:
 //
-//	idempotency.JSONDigest("/data/attempt", "/pending_webhooks")
+//	idempotency.JSONDigest("/pending_webhooks") // for Stripe
+//	idempotency.JSONDigest("/data/attempt", "/sent_at")
 //
 // Canonical JSON has sorted member names, no insignificant whitespace, and a single encoding for each string. Numbers
 // are kept as written, so 1 differs from 1.0, and 9007199254740993 from 9007199254740992. A payload without a canonical

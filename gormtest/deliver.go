@@ -20,7 +20,8 @@ import (
 //	}
 //
 // The code under test must use gormDB: a statement on any other handle does not join the handler's transaction. gormDB
-// carries ctx, which is cancelled when the delivery times out.
+// carries ctx, which is cancelled when the delivery times out. To let [Hammer] test state that deliveries share, such as
+// a store's mutex, build the stores only in the first delivery: see docs/testing.md#race-tests.
 //
 // All deliveries of an event must get the same response. An *idempotency.Result is compared by status, headers and
 // body, and any other value as JSON. An error means that the delivery was rejected and that the provider will retry.

@@ -17,8 +17,9 @@ import (
 //
 // Step 2 delays its first commits, normally by 250 ms, so that other events read the old rows. To find a lost update, or a
 // status check that passes twice, let several events other than event 0 change one row, and check its value afterwards.
-// That needs PostgreSQL, or MySQL with more than one connection: otherwise handlers run one at a time. See
-// docs/existing-apps.md#testing-for-races.
+// That needs PostgreSQL, or MySQL with more than one connection: otherwise handlers run one at a time. A HandlerTimeout,
+// Wait or deadline below a second shortens the delay. See docs/testing.md#race-tests, and [Overlap] for a race with any
+// other code.
 //
 // db must have the plugin and the application's tables, in a database that only this call uses, such as one from
 // [Open]. Seed the data that all events need, such as stock for 20 orders. To log changed rows, Hammer needs the

@@ -8,26 +8,38 @@ import (
 	"testing"
 )
 
-// walletService is existing code with a status check and a read-and-save. The variable REMEDIES selects its remedies.
+// walletService is existing code with a status check and a read-and-save, and the helpers that the manual's tests leave to
+// the reader. The variable VARIANT selects its remedies, and a store that keeps the current payment in a field.
 const walletService = `package main
 
-import ("context"; "errors"; "fmt"; "os"; "strings"; "testing"; "gorm.io/gorm"
+import ("context"; "errors"; "fmt"; "net/http"; "net/http/httptest"; "os"; "strings"; "sync"; "testing"; "gorm.io/gorm"
 	"github.com/gorm-idempotency/idempotency"; "github.com/gorm-idempotency/idempotency/gormtest")
 
 type Wallet struct { ID uint; Balance int64 }
 type Payment struct { ID, Status string; WalletID uint; Amount int64 }
+type Wallets struct { db *gorm.DB; mu sync.Mutex; current string }
 
-func has(remedy string) bool { return strings.Contains(os.Getenv("REMEDIES"), remedy) }
+func has(variant string) bool { return strings.Contains(os.Getenv("VARIANT"), variant) }
 
-func receivePayment(ctx context.Context, db *gorm.DB, eventID, paymentID string) (*idempotency.Result, error) {
-	return idempotency.Wrap(db).WithContext(ctx).Idempotent("bank", eventID, nil, func(tx *gorm.DB) error {
-		if has("lock") {
-			if err := lockWallet(tx, 1); err != nil {
+func NewWallets(db *gorm.DB) *Wallets { return &Wallets{db: db} }
+
+func (w *Wallets) ReceivePayment(ctx context.Context, eventID, paymentID string) error {
+	_, err := idempotency.Wrap(w.db).WithContext(ctx).Idempotent("bank", eventID, nil, func(tx *gorm.DB) error {
+		w.current = paymentID
+		if has("row lock") {
+			if _, err := lockWallet(tx, 1); err != nil {
 				return err
 			}
 		}
-		return settle(db, paymentID)
+		if has("Lock") {
+			defer idempotency.Lock(ctx, &w.mu)()
+		}
+		if has("shared field") {
+			paymentID = w.current
+		}
+		return settle(w.db, paymentID)
 	})
+	return err
 }
 
 func settle(db *gorm.DB, id string) error {
@@ -53,30 +65,68 @@ func settle(db *gorm.DB, id string) error {
 	wallet.Balance += payment.Amount
 	return db.Save(&wallet).Error
 }
+
+func createPayments(t *testing.T, db *gorm.DB, count int) {
+	err := errors.Join(db.AutoMigrate(&Wallet{}, &Payment{}), db.Create(&Wallet{ID: 1}).Error)
+	for n := range count {
+		err = errors.Join(err, db.Create(&Payment{ID: fmt.Sprint("pay_", n), WalletID: 1, Amount: 1, Status: "pending"}).Error)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func balanceOf(t *testing.T, db *gorm.DB) int64 {
+	var wallet Wallet
+	if err := db.Take(&wallet).Error; err != nil {
+		t.Fatal(err)
+	}
+	return wallet.Balance
+}
+
+func TestOnePaymentTwice(t *testing.T) {
+	gormDB := gormtest.Open(t)
+	createPayments(t, gormDB, 1)
+	wallets := NewWallets(gormDB)
+	endpoint := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := wallets.ReceivePayment(r.Context(), r.URL.Path, "pay_0"); err != nil {
+			http.Error(w, err.Error(), 500)
+		}
+	})
+	err := errors.Join(gormtest.Overlap(t, gormDB,
+		send(endpoint, httptest.NewRequest("POST", "/evt_0", nil)), send(endpoint, httptest.NewRequest("POST", "/evt_1", nil))))
+	if got := balanceOf(t, gormDB); got != 1 || err != nil {
+		t.Errorf("got the balance %d and error %v, want 1", got, err)
+	}
+}
 `
 
-func TestRaceTestFailsWithoutARemedy(t *testing.T) {
+func TestRaceTestsFailWithoutARemedy(t *testing.T) {
 	t.Parallel()
 	const page = "docs/existing-apps.md"
-	source := insertBefore(t, walletService, "type Wallet", printed(t, page, "func lockWallet"))
-	source += printed(t, page, "func finishPayment") + printed(t, page, "func TestConcurrentPayments")
+	source := insertBefore(t, walletService, "type Wallet ", printed(t, page, "func lockWallet"))
+	source += printed(t, page, "func finishPayment") + printed(t, page, "func TestTwoPayments")
+	source += printed(t, "docs/testing.md", "func send") + printed(t, "docs/testing.md", "func TestConcurrentPayments")
 	q := newQuickStart(t)
 	binary := filepath.Join(q.dir, "wallet.test")
 	q.run("go", "test", "-c", "-o", binary, q.save("wallet_test.go", source))
 
-	const lostUpdate = ": 20 payments of 1: got the balance"
-	const doubleCredit = ": 2 payments of 1: got the balance"
-	for remedies, want := range map[string]string{
-		"none":                lostUpdate,
-		"conditional":         lostUpdate,
-		"atomic":              doubleCredit,
-		"atomic, conditional": "PASS",
-		"lock":                "PASS",
+	const wrongBalance = ": got the balance"
+	const passes = "PASS"
+	for _, c := range []struct{ test, variant, want string }{
+		{test: "TestTwoPayments", variant: "conditional", want: wrongBalance},
+		{test: "TestOnePaymentTwice", variant: "atomic", want: wrongBalance},
+		{test: "TestConcurrentPayments", variant: "none", want: wrongBalance},
+		{test: "TestTwoPayments", variant: "row lock, shared field", want: passes},
+		{test: "TestConcurrentPayments", variant: "row lock, shared field", want: wrongBalance},
+		{test: ".", variant: "atomic, conditional", want: passes},
+		{test: ".", variant: "row lock", want: passes},
+		{test: "TestTwoPayments|TestConcurrentPayments", variant: "Lock", want: passes},
 	} {
-		test := q.command(binary)
-		test.Env = append(test.Env, "REMEDIES="+remedies)
-		if output, err := test.Output(); !strings.Contains(string(output), want) {
-			t.Errorf("remedies %q: got %v, want %q in:\n%s", remedies, err, want, output)
+		test := q.command(binary, "-test.run", c.test)
+		test.Env = append(test.Env, "VARIANT="+c.variant)
+		if output, err := test.Output(); !strings.Contains(string(output), c.want) {
+			t.Errorf("%s with %q: got %v, want %q in:\n%s", c.test, c.variant, err, c.want, output)
 		}
 	}
 }

@@ -21,7 +21,7 @@ func TestAdoptionRecipesMatchTheManual(t *testing.T) {
 	source, err := os.ReadFile("adoption_recipes_test.go")
 	requireNoError(t, err)
 	for heading, page := range map[string]string{
-		"What wrapping changes":    "existing-apps.md",
+		"Remedies":                 "existing-apps.md",
 		"Your old duplicate check": "existing-apps.md",
 		"Rejections in DoValue":    "reference/recipes.md",
 		"Importing old IDs":        "reference/recipes.md",
