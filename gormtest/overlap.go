@@ -30,8 +30,10 @@ const (
 
 var (
 	errNoCommit    = errors.New("deliver did not reach the commit of a new key")
-	errReturnedNil = errors.New("it returned nil\nif the event was a replay, use a new event ID; otherwise deliver made no call " +
-		"on this database, or hid a skip or a failure, as RunOnce and an unchecked HTTP status do")
+	errReturnedNil = errors.New("it returned nil, for one of these reasons:\n" +
+		"the event was a replay: use a new event ID\n" +
+		"it made no call of Idempotent on this database: pass the wrapped code as the first function\n" +
+		"it hid a skip or a failure: check the HTTP status, or set the inbox's LogErrors")
 	errEndedWhileHeld = errors.New("deliver ended while its commit was held: it must wait for the commit, " +
 		"and its deadlines must allow for a hold of a few seconds")
 )
@@ -42,7 +44,8 @@ var (
 //  2. It calls other, and waits until that has returned, or is blocked by one of the delivery's locks.
 //  3. It lets the delivery commit, waits for both functions, and returns their errors.
 //
-// Check the errors and the rows afterwards. A lost update, or a status check that passes twice, shows in every run:
+// Check the errors and the rows afterwards. If other acts on a row that the delivery has changed, as in a lost update or a
+// status check that passes twice, that shows in every run:
 //
 //	paid, cancelled := gormtest.Overlap(t, gormDB,
 //		func(ctx context.Context) error { return shop.ReceivePayment(ctx, "evt_1", order.ID) },
@@ -50,23 +53,29 @@ var (
 //	)
 //
 // Build the application once, on db. deliver must process one new event or batch: with Idempotent, an HTTP endpoint or the
-// inbox's RunOnce. other can be a second event, another endpoint, or an old version on its own pool. See
-// docs/existing-apps.md#testing-for-races.
+// inbox's RunOnce. other can be a second event, another endpoint, or an old version on its own pool. A duplicate of the held
+// event only waits for it, and can get ErrInFlight. See docs/existing-apps.md#testing-for-races.
 //
-// The database cannot show a wait for a mutex. So step 2 also ends, with a line in the test's log, after other has spent
-// about two seconds outside the database, or after half of Config.HandlerTimeout. A race that other reaches later is
-// missed, and the application's own deadlines must allow for that wait. Overlap also misses a race in the middle of a handler,
-// which [Hammer] can find.
+// Overlap misses a race in these cases:
 //
-// The test fails if deliver commits no new key, or if a function panics or exceeds the timeout of [WithTimeout]. Overlap
-// then also ends the sessions that have left a transaction open. It ignores the other options.
+//   - It is in the middle of the held handler. To test a handler's own reads, pass a second event as other, or use [Hammer].
+//   - deliver commits several times, and the race is not with the first commit.
+//   - other is blocked before it reads the row, or a background worker is. Stop such workers.
+//   - other stays away from the database for two seconds before it reads the row.
+//
+// The last case looks like a wait for a mutex, which the database cannot show. Step 2 then ends after two to three seconds,
+// or after half of Config.HandlerTimeout, with a line in the test's log. The application's deadlines must allow for that.
+//
+// The test fails if deliver commits no new key, or if a function panics or exceeds the timeout of [WithTimeout]. The other
+// options do not apply.
 //
 // db must have the plugin, a pool of at least three connections, and a database that no other test is using, such as one
-// from [Open]. Overlap holds the commit with a trigger on the key table, which it drops afterwards:
+// from [Open]. Overlap holds the commit with a trigger on the key table, and drops it afterwards. After a failure, it first
+// ends the sessions whose transactions could prevent that.
 //
 //   - On PostgreSQL, SET CONSTRAINTS ALL IMMEDIATE in a handler holds the delivery at that statement.
 //   - On MySQL and MariaDB, Overlap also needs the PROCESS privilege. A call inside another transaction or handler is held as
-//     it returns, before the rest of that transaction.
+//     it returns, so a race with that transaction's later writes is missed.
 //   - SQLite is not supported, because its triggers cannot wait.
 func Overlap(t testing.TB, db *gorm.DB, deliver, other func(context.Context) error, opts ...Option) (deliverErr, otherErr error) {
 	t.Helper()
@@ -156,7 +165,7 @@ func (o *overlap) createGate() error {
 
 func (o *overlap) dropGate() error {
 	if err := o.exec(o.gate.drop); err != nil {
-		return fmt.Errorf("%s: %w", o.gate.drop, err)
+		return fmt.Errorf("%s: %w\nend any transaction that the test has left open, and then run that statement", o.gate.drop, err)
 	}
 	return nil
 }
@@ -226,8 +235,9 @@ func (o *overlap) awaitOther(heldSession int64) error {
 		if err != nil || seen.blocked {
 			return err
 		}
-		if !seen.running {
-			idleTime += pollInterval
+		idleTime += pollInterval
+		if seen.working {
+			idleTime = 0
 		}
 	}
 
@@ -239,7 +249,8 @@ func (o *overlap) awaitOther(heldSession int64) error {
 	return nil
 }
 
-// hasHeldTooLong reports whether a correct handler in other could soon time out, or one of its statements hangs.
+// hasHeldTooLong reports whether a correct handler in other could soon time out, or other has been working for too long, as a
+// loop that polls for a lock would.
 func (o *overlap) hasHeldTooLong(held time.Duration) bool {
 	nearsHandlerTimeout := o.handlerTimeout > 0 && held > o.handlerTimeout/2
 	return nearsHandlerTimeout || held-idleLimit > o.timeout

@@ -38,8 +38,8 @@ type activity struct {
 	// blocked reports that one of them waits for a lock of the held transaction.
 	blocked bool
 
-	// running reports that one of them is running a statement, and waits for no lock.
-	running bool
+	// working reports that one of them is running a statement or has just run one, and waits for no lock.
+	working bool
 }
 
 func (sqliteDialect) gateSQL(store.Table) (gateSQL, error) {
@@ -85,8 +85,9 @@ func observePostgres(ctx context.Context, conn *sql.Conn, heldSession int64) (se
 	}
 	const query = `SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND $1::int = ANY (pg_blocking_pids(pid))),
 		EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'
-			AND pid <> pg_backend_pid() AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Lock')`
-	err = conn.QueryRowContext(ctx, query, heldSession).Scan(&seen.blocked, &seen.running)
+			AND pid <> pg_backend_pid() AND wait_event_type IS DISTINCT FROM 'Lock'
+			AND (state = 'active' OR state_change > clock_timestamp() - interval '250 ms'))`
+	err = conn.QueryRowContext(ctx, query, heldSession).Scan(&seen.blocked, &seen.working)
 	return seen, err
 }
 
@@ -120,18 +121,18 @@ func observeMySQL(ctx context.Context, conn *sql.Conn, heldSession int64) (activ
 	if err != nil {
 		return activity{}, err
 	}
-	var anyWaits, anyRuns, hasOtherHolder bool
+	var anyWaits, anyWorks, hasOtherHolder bool
 	for _, session := range sessions {
 		switch {
 		case session.id == heldSession:
 		case session.waitsForLock:
 			anyWaits = true
 		default:
-			anyRuns = anyRuns || session.hasStatement
+			anyWorks = anyWorks || session.usedRecently
 			hasOtherHolder = hasOtherHolder || session.inTransaction
 		}
 	}
-	return activity{blocked: anyWaits && !hasOtherHolder, running: anyRuns}, nil
+	return activity{blocked: anyWaits && !hasOtherHolder, working: anyWorks}, nil
 }
 
 func endMySQLTransactions(ctx context.Context, conn *sql.Conn) error {
@@ -146,7 +147,7 @@ func endMySQLTransactions(ctx context.Context, conn *sql.Conn) error {
 
 type mysqlSession struct {
 	id                                        int64
-	inTransaction, hasStatement, waitsForLock bool
+	inTransaction, usedRecently, waitsForLock bool
 }
 
 // innodbTransaction matches an open transaction in InnoDB's status, with its wait for a row lock, and its session's ID.
@@ -165,8 +166,8 @@ func mysqlSessions(ctx context.Context, conn *sql.Conn) ([]mysqlSession, error) 
 		transactions[match[2]] = match[1] != ""
 	}
 
-	// The holder of a user lock needs no transaction, so a wait for one is no evidence.
-	const query = `SELECT id, info IS NOT NULL AND NOT state <=> 'User lock', state <=> 'Waiting for table metadata lock'
+	// time is in whole seconds. A wait for a user lock counts as idle, because its holder needs no transaction.
+	const query = `SELECT id, (info IS NOT NULL OR time = 0) AND NOT state <=> 'User lock', state <=> 'Waiting for table metadata lock'
 		FROM information_schema.processlist WHERE db <=> DATABASE() AND id <> CONNECTION_ID()`
 	rows, err := conn.QueryContext(ctx, query)
 	if err != nil {
@@ -177,7 +178,7 @@ func mysqlSessions(ctx context.Context, conn *sql.Conn) ([]mysqlSession, error) 
 	for rows.Next() {
 		var session mysqlSession
 		var waitsForTable bool
-		if err := rows.Scan(&session.id, &session.hasStatement, &waitsForTable); err != nil {
+		if err := rows.Scan(&session.id, &session.usedRecently, &waitsForTable); err != nil {
 			return nil, err
 		}
 		waitsForRow, inTransaction := transactions[strconv.FormatInt(session.id, 10)]

@@ -19,14 +19,43 @@ func sleepInDatabase(t *testing.T, db *gorm.DB, seconds int) error {
 	return db.Exec(perDatabase[string]{postgres: "SELECT pg_sleep(?)", mysql: "DO SLEEP(?)"}.of(t), seconds).Error
 }
 
-// The statement takes longer than the limit for a wait that the database cannot show.
-func TestOverlapWaitsForASlowStatement(t *testing.T) {
+// Each job takes longer than the limit for a wait that the database cannot show.
+func TestOverlapWaitsForASlowJob(t *testing.T) {
+	t.Parallel()
+	const seconds = 4
+	testdb.Each(t, func(t *testing.T) {
+		for name, work := range map[string]func(*gorm.DB) error{
+			"one slow statement": func(db *gorm.DB) error { return sleepInDatabase(t, db, seconds) },
+			"many short statements": func(db *gorm.DB) (err error) {
+				for began := time.Now(); err == nil && time.Since(began) < seconds*time.Second; time.Sleep(100 * time.Millisecond) {
+					err = db.Take(&wallet{}, 2).Error
+				}
+				return err
+			},
+		} {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db := openWallets(t, dbOptions{})
+				job := func(db *gorm.DB) error { return errors.Join(work(db), readAndSave(db)) }
+				runOverlap(t, db, asEvent(db, "first", readAndSave), asEndpoint(db, job)).requireEvidence(t)
+				assertBalance(t, db, 1, 1)
+			})
+		}
+	}, testdb.RowLocks)
+}
+
+// The loop looks like work, and ends only after the commit.
+func TestOverlapReleasesTheCommitForAPollingLoop(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openWallets(t, dbOptions{})
-		slow := func(db *gorm.DB) error { return errors.Join(sleepInDatabase(t, db, 4), readAndSave(db)) }
-		runOverlap(t, db, asEvent(db, "first", readAndSave), asEndpoint(db, slow)).requireEvidence(t)
-		assertBalance(t, db, 1, 1)
+		polls := func(db *gorm.DB) (err error) {
+			for w := (wallet{}); err == nil && w.Balance == 0; time.Sleep(50 * time.Millisecond) {
+				err = db.Take(&w, 1).Error
+			}
+			return err
+		}
+		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEndpoint(db, polls), gormtest.WithTimeout(3*time.Second)).requireSuccess(t)
 	}, testdb.RowLocks)
 }
 

@@ -458,12 +458,12 @@ var testToolMutants = []mutant{
 		databases: "mysql",
 	},
 	{
-		name:  "overlap-limits-a-running-statement",
+		name:  "overlap-limits-a-working-job",
 		file:  "gormtest/overlap.go",
-		old:   "if !seen.running {",
-		new:   "if true {",
+		old:   "if seen.working {",
+		new:   "if false {",
 		pkg:   "tests",
-		tests: []string{"TestOverlapWaitsForASlowStatement"},
+		tests: []string{"TestOverlapWaitsForASlowJob"},
 	},
 	{
 		name:  "lost-reply-arrives",
