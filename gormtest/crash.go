@@ -30,6 +30,9 @@ const maxRequests = 200
 // This finds writes that survive a rollback, such as those on another connection. It also finds writes after the
 // commit, which a crash loses because the retry is a replay. If that loss is acceptable, pass the table to
 // [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
+//
+// Seed data for enough events: about twice as many as a delivery makes requests. CrashPoints stops, and passes, at the first
+// event that ends before its crash, as one without its data can. It logs the number of crashes.
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
 	h := newHarness(t, db, deliver, opts)
