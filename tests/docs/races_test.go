@@ -12,12 +12,12 @@ import (
 // the reader. The variable VARIANT selects its remedies, and a store that keeps the current payment in a field.
 const walletService = `package main
 
-import ("context"; "errors"; "fmt"; "net/http"; "net/http/httptest"; "os"; "strings"; "sync"; "testing"; "gorm.io/gorm"
+import ("context"; "errors"; "fmt"; "net/http"; "net/http/httptest"; "os"; "strings"; "sync"; "sync/atomic"; "testing"; "gorm.io/gorm"
 	"github.com/gorm-idempotency/idempotency"; "github.com/gorm-idempotency/idempotency/gormtest")
 
 type Wallet struct { ID uint; Balance int64 }
 type Payment struct { ID, Status string; WalletID uint; Amount int64 }
-type Wallets struct { db *gorm.DB; mu sync.Mutex; current string }
+type Wallets struct { db *gorm.DB; mu sync.Mutex; current atomic.Value }
 
 func has(variant string) bool { return strings.Contains(os.Getenv("VARIANT"), variant) }
 
@@ -25,7 +25,7 @@ func NewWallets(db *gorm.DB) *Wallets { return &Wallets{db: db} }
 
 func (w *Wallets) ReceivePayment(ctx context.Context, eventID, paymentID string) error {
 	_, err := idempotency.Wrap(w.db).WithContext(ctx).Idempotent("bank", eventID, nil, func(tx *gorm.DB) error {
-		w.current = paymentID
+		w.current.Store(paymentID)
 		if has("row lock") {
 			if _, err := lockWallet(tx, 1); err != nil {
 				return err
@@ -35,7 +35,7 @@ func (w *Wallets) ReceivePayment(ctx context.Context, eventID, paymentID string)
 			defer idempotency.Lock(ctx, &w.mu)()
 		}
 		if has("shared field") {
-			paymentID = w.current
+			paymentID = w.current.Load().(string)
 		}
 		return settle(w.db, paymentID)
 	})
