@@ -33,7 +33,7 @@ var (
 	errReturnedNil = errors.New("it returned nil, for one of these reasons:\n" +
 		"the event was a replay: use a new event ID\n" +
 		"it made no call of Idempotent on this database: pass the wrapped code as the first function\n" +
-		"it hid a skip or a failure: check the HTTP status, or set the inbox's LogErrors")
+		"the handler skipped the event or failed: check its data and the HTTP status, or set the inbox's LogErrors")
 	errEndedWhileHeld = errors.New("deliver ended while its commit was held: it must wait for the commit, " +
 		"and its deadlines must allow for a hold of a few seconds")
 )
