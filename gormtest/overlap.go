@@ -73,7 +73,8 @@ var (
 // from [Open]. Overlap holds the commit with a trigger on the key table, and drops it afterwards. After a failure, it first
 // ends the sessions whose transactions could prevent that.
 //
-//   - On PostgreSQL, SET CONSTRAINTS ALL IMMEDIATE in a handler holds the delivery at that statement.
+//   - On PostgreSQL, SET CONSTRAINTS ALL IMMEDIATE in a handler holds the delivery at that statement, so a race with its later
+//     writes is missed.
 //   - On MySQL and MariaDB, Overlap also needs the PROCESS privilege. A call inside another transaction or handler is held as
 //     it returns, so a race with that transaction's later writes is missed.
 //   - SQLite is not supported, because its triggers cannot wait.

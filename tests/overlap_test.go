@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -176,7 +177,7 @@ func requireHeld(t *testing.T, db *gorm.DB, deliver func(ctx context.Context, ha
 	returned := make(chan struct{})
 	handler := func(tx *gorm.DB) error {
 		defer close(returned)
-		time.Sleep(100 * time.Millisecond) // A hold at the claim would start other in this time.
+		time.Sleep(100 * time.Millisecond) // Overlap must not start other during the handler.
 		return atomicAdd(tx)
 	}
 	runOverlap(t, db, func(ctx context.Context) error { return deliver(ctx, handler) }, func(context.Context) error {
@@ -303,6 +304,31 @@ func TestOverlapHoldsLongerThanTheSessionsLockTimeout(t *testing.T) {
 			return nil
 		}).requireSuccess(t)
 	}, testdb.PostgreSQL)
+}
+
+// These locks belong to a session, so one that is not released stays on a connection of the application's pool.
+func TestOverlapReleasesItsUserLocks(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		pool, err := db.DB()
+		requireNoError(t, err)
+		pool.SetMaxIdleConns(10) // Closing a connection would release its locks.
+		var trigger string
+		runOverlap(t, db, asEvent(db, "first", atomicAdd), func(context.Context) error {
+			return db.Raw("SELECT action_statement FROM information_schema.triggers WHERE trigger_schema = DATABASE()").Scan(&trigger).Error
+		}).requireEvidence(t)
+
+		locks := regexp.MustCompile(`GET_LOCK\('(\w+)'`).FindAllStringSubmatch(trigger, -1)
+		if len(locks) == 0 {
+			t.Fatalf("got no lock in the trigger %q", trigger)
+		}
+		for _, lock := range locks {
+			if !queryValue[bool](t, db, "SELECT IS_FREE_LOCK(?)", lock[1]) {
+				t.Errorf("the lock %s is still held", lock[1])
+			}
+		}
+	}, testdb.MySQL)
 }
 
 func TestOverlapReturnsBothErrors(t *testing.T) {
