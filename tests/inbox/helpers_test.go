@@ -236,10 +236,11 @@ func (a *app) start() (stop func() error) {
 	return stop
 }
 
-// makeDue ends every backoff and reservation.
+// makeDue ends every backoff and reservation. Like a worker, it locks a message's primary key first. MySQL would
+// otherwise begin with an index of run_at, and could deadlock with a running worker.
 func (a *app) makeDue() {
 	a.t.Helper()
-	a.exec("UPDATE idempotency_keys_inbox SET run_at = received_at WHERE run_at IS NOT NULL")
+	a.exec("UPDATE idempotency_keys_inbox /*! FORCE INDEX (PRIMARY)*/ SET run_at = received_at WHERE run_at IS NOT NULL")
 }
 
 // drain runs messages without waiting for their backoff, until none is pending.
