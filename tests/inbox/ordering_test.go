@@ -212,7 +212,7 @@ func TestMessageThatCommitsLateWaitsForTheRunningOne(t *testing.T) {
 		defer slow.Rollback()
 		requireNoError(t, a.Add(slow, orderedJob("key", "earlier")))
 		a.addOrdered("key", "later")
-		a.start()
+		stop := a.start()
 		receive(t, running.arrived)
 		requireNoError(t, slow.Commit().Error)
 
@@ -221,6 +221,7 @@ func TestMessageThatCommitsLateWaitsForTheRunningOne(t *testing.T) {
 		})
 		requireList(t, "the attempts", &attempts, "later 1")
 		running.open()
+		requireNoError(t, stop()) // Otherwise drain could end the reservation of a running attempt, and start another.
 		a.drain()
 		requireList(t, "the attempts", &attempts, "later 1", "earlier 1")
 	}, testdb.RowLocks)
