@@ -150,9 +150,19 @@ type mysqlSession struct {
 	inTransaction, usedRecently, waitsForLock bool
 }
 
-// innodbTransaction matches an open transaction in InnoDB's status, with its wait for a row lock, and its session's ID.
-var innodbTransaction = regexp.MustCompile(`(?m)^---TRANSACTION .*, ACTIVE .*\n(?:mysql tables in use .*\n)?` +
+// innodbTransaction matches an open transaction in InnoDB's status, with its wait for a row lock, and its session's ID. One that
+// is committing counts as open, because it can still have locks.
+var innodbTransaction = regexp.MustCompile(`(?m)^---TRANSACTION .*, (?:ACTIVE|COMMITTED IN MEMORY).*\n(?:mysql tables in use .*\n)?` +
 	`(LOCK WAIT )?(?:.* lock struct.*\n)?\w+ thread id (\d+),`)
+
+// openTransactions maps the ID of each session with an open transaction to whether it waits for a row lock.
+func openTransactions(innodbStatus string) map[string]bool {
+	transactions := make(map[string]bool)
+	for _, match := range innodbTransaction.FindAllStringSubmatch(innodbStatus, -1) {
+		transactions[match[2]] = match[1] != ""
+	}
+	return transactions
+}
 
 // mysqlSessions returns the other sessions of the connection's database. The process list does not show a wait for a row
 // lock. information_schema.innodb_trx does, but is not refreshed while any session keeps reading it.
@@ -161,10 +171,7 @@ func mysqlSessions(ctx context.Context, conn *sql.Conn) ([]mysqlSession, error) 
 	if err := conn.QueryRowContext(ctx, "SHOW ENGINE INNODB STATUS").Scan(&engine, &name, &status); err != nil {
 		return nil, fmt.Errorf("read InnoDB's lock waits, which needs the PROCESS privilege: %w", err)
 	}
-	transactions := make(map[string]bool) // It maps a session's ID to whether its transaction waits.
-	for _, match := range innodbTransaction.FindAllStringSubmatch(status, -1) {
-		transactions[match[2]] = match[1] != ""
-	}
+	transactions := openTransactions(status)
 
 	// time is in whole seconds. A wait for a user lock counts as idle, because its holder needs no transaction.
 	const query = `SELECT id, (info IS NOT NULL OR time = 0) AND NOT state <=> 'User lock', state <=> 'Waiting for table metadata lock'
