@@ -60,11 +60,13 @@ var (
 //
 //   - It is in the middle of the held handler. To test a handler's own reads, pass a second event as other, or use [Hammer].
 //   - deliver commits several times, and the race is not with the first commit.
-//   - other is blocked before it reads the row, or a background worker is. Stop such workers.
+//   - other is blocked before it reads the row, or a background worker is.
+//   - other takes more than half of Config.HandlerTimeout to reach the row.
 //   - other stays away from the database for two seconds before it reads the row.
 //
-// The last case looks like a wait for a mutex, which the database cannot show. Step 2 then ends after two to three seconds,
-// or after half of Config.HandlerTimeout, with a line in the test's log. The application's deadlines must allow for that.
+// The last two cases add a line to the test's log. So does a wait for a mutex, which the database cannot show: step 2 then
+// ends after two to three seconds, and the application's deadlines must allow for that. Stop background workers, because
+// their polls extend that wait to the timeout of [WithTimeout].
 //
 // The test fails if deliver commits no new key, or if a function panics or exceeds the timeout of [WithTimeout]. The other
 // options do not apply.
