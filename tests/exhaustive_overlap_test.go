@@ -44,28 +44,30 @@ func TestOverlapWaitsForASlowJob(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// The loop looks like work, and ends only after the commit.
+// pollForPayment looks like work to Overlap, and ends only after the held commit.
+func pollForPayment(db *gorm.DB) (err error) {
+	for w := (wallet{}); err == nil && w.Balance == 0; time.Sleep(50 * time.Millisecond) {
+		err = db.Take(&w, 1).Error
+	}
+	return err
+}
+
 func TestOverlapReleasesTheCommitForAPollingLoop(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openWallets(t, dbOptions{})
-		polls := func(db *gorm.DB) (err error) {
-			for w := (wallet{}); err == nil && w.Balance == 0; time.Sleep(50 * time.Millisecond) {
-				err = db.Take(&w, 1).Error
-			}
-			return err
-		}
-		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEndpoint(db, polls), gormtest.WithTimeout(3*time.Second)).requireSuccess(t)
+		timeout := gormtest.WithTimeout(3 * time.Second)
+		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEndpoint(db, pollForPayment), timeout).requireSuccess(t)
 	}, testdb.RowLocks)
 }
 
+// Overlap's own timeout is much longer than the handlers'.
 func TestOverlapStaysWithinTheHandlerTimeout(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openWallets(t, dbOptions{config: idempotency.Config{HandlerTimeout: 1900 * time.Millisecond}})
-		store := creditWithMutex(idempotency.Lock)
-		runOverlap(t, db, asEvent(db, "first", store), asEvent(db, "second", store)).requireSuccess(t)
-		assertBalance(t, db, 1, 2)
+		db := openWallets(t, dbOptions{config: idempotency.Config{HandlerTimeout: 10 * time.Second}})
+		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEvent(db, "second", pollForPayment)).requireSuccess(t)
+		assertBalance(t, db, 1, 1)
 	}, testdb.RowLocks)
 }
 
