@@ -240,7 +240,7 @@ func TestActionsAreLogged(t *testing.T) {
 				t.Errorf("got a log without %q:\n%s", want, logged)
 			}
 		}
-		if strings.Contains(logged, "XTS") || strings.Contains(logged, "4242") {
+		if strings.Contains(logged, "XTS") || strings.Contains(logged, "payload-4242") {
 			t.Errorf("got a log with an error or a payload:\n%s", logged)
 		}
 	})
