@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"regexp"
+	"slices"
 	"strconv"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -116,6 +117,9 @@ func (d mysqlDialect) gateSQL(keys store.Table) (gateSQL, error) {
 }
 
 // observeMySQL cannot see whose lock a session waits for. It must be the held transaction's if every other one waits too.
+//
+// A transaction that commits leaves InnoDB's list just before it releases its locks. Its session is then still running a
+// statement, or has finished and ended the wait. A wait therefore counts only if a second look shows no change.
 func observeMySQL(ctx context.Context, conn *sql.Conn, heldSession int64) (activity, error) {
 	sessions, err := mysqlSessions(ctx, conn)
 	if err != nil {
@@ -129,10 +133,14 @@ func observeMySQL(ctx context.Context, conn *sql.Conn, heldSession int64) (activ
 			anyWaits = true
 		default:
 			anyWorks = anyWorks || session.usedRecently
-			hasOtherHolder = hasOtherHolder || session.inTransaction
+			hasOtherHolder = hasOtherHolder || session.inTransaction || session.runsStatement
 		}
 	}
-	return activity{blocked: anyWaits && !hasOtherHolder, working: anyWorks}, nil
+	if !anyWaits || hasOtherHolder {
+		return activity{working: anyWorks}, nil
+	}
+	secondLook, err := mysqlSessions(ctx, conn)
+	return activity{blocked: slices.Equal(sessions, secondLook), working: anyWorks}, err
 }
 
 func endMySQLTransactions(ctx context.Context, conn *sql.Conn) error {
@@ -146,23 +154,17 @@ func endMySQLTransactions(ctx context.Context, conn *sql.Conn) error {
 }
 
 type mysqlSession struct {
-	id                                        int64
-	inTransaction, usedRecently, waitsForLock bool
+	id int64
+
+	inTransaction, runsStatement, usedRecently, waitsForLock bool
+
+	// queryID identifies the latest statement of the session's transaction.
+	queryID string
 }
 
-// innodbTransaction matches an open transaction in InnoDB's status, with its wait for a row lock, and its session's ID. One that
-// is committing counts as open, because it can still have locks.
-var innodbTransaction = regexp.MustCompile(`(?m)^---TRANSACTION .*, (?:ACTIVE|COMMITTED IN MEMORY).*\n(?:mysql tables in use .*\n)?` +
-	`(LOCK WAIT )?(?:.* lock struct.*\n)?\w+ thread id (\d+),`)
-
-// openTransactions maps the ID of each session with an open transaction to whether it waits for a row lock.
-func openTransactions(innodbStatus string) map[string]bool {
-	transactions := make(map[string]bool)
-	for _, match := range innodbTransaction.FindAllStringSubmatch(innodbStatus, -1) {
-		transactions[match[2]] = match[1] != ""
-	}
-	return transactions
-}
+// innodbTransaction matches an open transaction in InnoDB's status, with its wait for a row lock, its session's ID and its query ID.
+var innodbTransaction = regexp.MustCompile(`(?m)^---TRANSACTION .*, ACTIVE .*\n(?:mysql tables in use .*\n)?` +
+	`(LOCK WAIT )?(?:.* lock struct.*\n)?\w+ thread id (\d+), .*?query id (\d+)`)
 
 // mysqlSessions returns the other sessions of the connection's database. The process list does not show a wait for a row
 // lock. information_schema.innodb_trx does, but is not refreshed while any session keeps reading it.
@@ -171,11 +173,13 @@ func mysqlSessions(ctx context.Context, conn *sql.Conn) ([]mysqlSession, error) 
 	if err := conn.QueryRowContext(ctx, "SHOW ENGINE INNODB STATUS").Scan(&engine, &name, &status); err != nil {
 		return nil, fmt.Errorf("read InnoDB's lock waits, which needs the PROCESS privilege: %w", err)
 	}
-	transactions := openTransactions(status)
+	transactions := make(map[string]mysqlSession) // The key is the session's ID.
+	for _, match := range innodbTransaction.FindAllStringSubmatch(status, -1) {
+		transactions[match[2]] = mysqlSession{inTransaction: true, waitsForLock: match[1] != "", queryID: match[3]}
+	}
 
-	// time is in whole seconds. A wait for a user lock counts as idle, because its holder needs no transaction.
-	const query = `SELECT id, (info IS NOT NULL OR time = 0) AND NOT state <=> 'User lock', state <=> 'Waiting for table metadata lock'
-		FROM information_schema.processlist WHERE db <=> DATABASE() AND id <> CONNECTION_ID()`
+	const query = `SELECT id, info IS NOT NULL, time = 0, COALESCE(state, '')
+		FROM information_schema.processlist WHERE db <=> DATABASE() AND id <> CONNECTION_ID() ORDER BY id`
 	rows, err := conn.QueryContext(ctx, query)
 	if err != nil {
 		return nil, err
@@ -183,14 +187,19 @@ func mysqlSessions(ctx context.Context, conn *sql.Conn) ([]mysqlSession, error) 
 	defer rows.Close()
 	var sessions []mysqlSession
 	for rows.Next() {
-		var session mysqlSession
-		var waitsForTable bool
-		if err := rows.Scan(&session.id, &session.usedRecently, &waitsForTable); err != nil {
+		var id int64
+		var hasStatement, usedThisSecond bool
+		var state string
+		if err := rows.Scan(&id, &hasStatement, &usedThisSecond, &state); err != nil {
 			return nil, err
 		}
-		waitsForRow, inTransaction := transactions[strconv.FormatInt(session.id, 10)]
-		session.inTransaction = inTransaction
-		session.waitsForLock = waitsForRow || waitsForTable
+		session := transactions[strconv.FormatInt(id, 10)]
+		session.id = id
+		session.waitsForLock = session.waitsForLock || state == "Waiting for table metadata lock"
+		if state != "User lock" { // That wait counts as idle, because the lock's holder needs no transaction.
+			session.runsStatement = hasStatement
+			session.usedRecently = hasStatement || usedThisSecond
+		}
 		sessions = append(sessions, session)
 	}
 	return sessions, rows.Err()

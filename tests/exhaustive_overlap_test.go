@@ -5,6 +5,7 @@ package tests
 import (
 	"context"
 	"errors"
+	"sync"
 	"testing"
 	"time"
 
@@ -17,6 +18,21 @@ import (
 
 func sleepInDatabase(t *testing.T, db *gorm.DB, seconds int) error {
 	return db.Exec(perDatabase[string]{postgres: "SELECT pg_sleep(?)", mysql: "DO SLEEP(?)"}.of(t), seconds).Error
+}
+
+// contendForAnotherRow makes transactions wait for each other, and not for the held one.
+func contendForAnotherRow(db *gorm.DB, duration time.Duration) error {
+	errs := make([]error, 4)
+	var workers sync.WaitGroup
+	for i := range errs {
+		workers.Go(func() {
+			for began := time.Now(); errs[i] == nil && time.Since(began) < duration; {
+				errs[i] = addToWallet(db, 2)
+			}
+		})
+	}
+	workers.Wait()
+	return errors.Join(errs...)
 }
 
 // Each job takes longer than the limit for a wait that the database cannot show.
@@ -32,6 +48,7 @@ func TestOverlapWaitsForASlowJob(t *testing.T) {
 				}
 				return err
 			},
+			"workers that wait for each other": func(db *gorm.DB) error { return contendForAnotherRow(db, seconds*time.Second) },
 		} {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
