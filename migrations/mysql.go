@@ -43,13 +43,17 @@ func (mysqlBackend) isTimeout(err error) bool {
 	return mysql.Dialect{}.IsLockTimeout(err) || strings.Contains(err.Error(), "Error 1969") // MariaDB's ER_STATEMENT_TIMEOUT
 }
 
+// restoreLockWait undoes the shorter lock wait of a migration that has failed. The variable is NULL if the migration's file
+// has not started or has finished, and MariaDB would take that for a wait of zero.
+const restoreLockWait = "SET SESSION lock_wait_timeout = " +
+	"CAST(COALESCE(@idempotency_lock_wait, @@SESSION.lock_wait_timeout) AS UNSIGNED), @idempotency_lock_wait = NULL"
+
 // applyWithTimeout repeats the migration for about 15 seconds if it gives up on an open transaction, or a concurrent run
 // is first. Concurrent runs wait side by side.
 func (b mysqlBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error {
 	const (
-		attempts        = 6
-		pause           = 2 * time.Second // Deliveries catch up meanwhile.
-		restoreLockWait = "SET SESSION lock_wait_timeout = @idempotency_lock_wait, @idempotency_lock_wait = NULL"
+		attempts = 6
+		pause    = 2 * time.Second // Deliveries catch up meanwhile.
 	)
 	conn, err := db.Conn(ctx)
 	if err != nil {

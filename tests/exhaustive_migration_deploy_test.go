@@ -301,6 +301,23 @@ func TestUpCompletesAPartlyAppliedMigration(t *testing.T) {
 	})
 }
 
+// The migration's file has already restored the setting when Up finds that a column is missing.
+func TestFailedMigrationKeepsTheConnectionsLockWait(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		i.pool.SetMaxOpenConns(1)
+		i.exec("ALTER TABLE idempotency_keys_inbox ADD ordering_key VARBINARY(255), ADD ordering_position BIGINT")
+		const want = 77
+		mustExec(t, i.db, "SET lock_wait_timeout = ?", want)
+
+		assertLogHas(t, i.start(time.Minute), orderingWarning, "only some of its columns")
+		if got := queryValue[int](t, i.db, "SELECT @@lock_wait_timeout"); got != want {
+			t.Errorf("the connection waits %d seconds for a lock, want %d", got, want)
+		}
+	}, testdb.MySQL)
+}
+
 func TestRequiredMigrationFailsAtTheDeadline(t *testing.T) {
 	t.Parallel()
 	i := openInstallation(t, testdb.Of(t).InboxDSN(t))
