@@ -78,12 +78,20 @@ func TestOverlapReleasesTheCommitForAPollingLoop(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// Overlap's own timeout is much longer than the handlers'.
+// Only Overlap's handle has the handler timeout, so that a slow machine cannot make a handler exceed it. Without the release,
+// the loop ends with an error, long before Overlap's own timeout.
 func TestOverlapStaysWithinTheHandlerTimeout(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openWallets(t, dbOptions{config: idempotency.Config{HandlerTimeout: 10 * time.Second}})
-		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEvent(db, "second", pollForPayment)).requireSuccess(t)
+		dsn := testdb.Of(t).DSN(t)
+		db := openWallets(t, dbOptions{dsn: dsn})
+		withTimeout := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{HandlerTimeout: time.Second}})
+		polls := func(ctx context.Context) error {
+			ctx, cancel := context.WithTimeout(ctx, longTimeout)
+			defer cancel()
+			return pollForPayment(db.WithContext(ctx))
+		}
+		runOverlap(t, withTimeout, asEvent(db, "first", atomicAdd), polls, gormtest.WithTimeout(time.Hour)).requireSuccess(t)
 		assertBalance(t, db, 1, 1)
 	}, testdb.RowLocks)
 }
