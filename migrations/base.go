@@ -97,7 +97,7 @@ func (b baseBackend) applyOnConn(ctx context.Context, conn *sql.Conn, m migratio
 	}
 	err = b.commitMigration(ctx, tx, m)
 	if err != nil {
-		_, _ = conn.ExecContext(uncancelled, cleanupSQL) // It fails if there is nothing to clean up.
+		_, _ = conn.ExecContext(uncancelled, cleanupSQL) // It may fail if there is nothing to clean up.
 	}
 	return err
 }

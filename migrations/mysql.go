@@ -44,7 +44,7 @@ func (mysqlBackend) isTimeout(err error) bool {
 }
 
 // restoreLockWait undoes the shorter lock wait of a migration that has failed. The variable is NULL if the migration's file
-// has not started or has finished, and MariaDB would take that for a wait of zero.
+// has not started or has finished, and the server can take NULL for the shortest wait.
 const restoreLockWait = "SET SESSION lock_wait_timeout = " +
 	"CAST(COALESCE(@idempotency_lock_wait, @@SESSION.lock_wait_timeout) AS UNSIGNED), @idempotency_lock_wait = NULL"
 
