@@ -164,7 +164,7 @@ func TestServiceWithADeadlineStartsDuringABackup(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		i := installationBeforeOrdering(t)
 		if testdb.Of(t).Has(testdb.MySQL) { // Restoring the server's default must not be enough.
-			i = openInstallation(t, i.dsn+"&lock_wait_timeout=77")
+			i = openInstallation(t, withParameter(i.dsn, "lock_wait_timeout", "77"))
 		}
 		i.pool.SetMaxOpenConns(1)
 		lockWait := perDatabase[string]{postgres: "SHOW lock_timeout", mysql: "SELECT @@lock_wait_timeout", sqlite: "PRAGMA busy_timeout"}.of(t)
