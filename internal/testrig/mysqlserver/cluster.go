@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"os"
 	"strings"
 	"time"
 )
@@ -32,7 +33,7 @@ type Cluster struct {
 func newCluster(options []string) (*Cluster, error) {
 	c := &Cluster{}
 	for range clusterSize {
-		node, err := newServer(options)
+		node, err := newServer(os.TempDir(), options)
 		if err != nil {
 			return nil, errors.Join(err, c.Stop())
 		}

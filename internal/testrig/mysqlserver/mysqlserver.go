@@ -1,4 +1,4 @@
-// Package mysqlserver starts MySQL or MariaDB for tests. It imports only the standard library.
+// Package mysqlserver starts MySQL or MariaDB for tests. It imports only the standard library and memdir.
 //
 // It uses the binaries in PATH, or in the directory named by IDEMPOTENCY_MYSQL: mysqld or mariadbd, mysql or mariadb,
 // and mariadb-install-db. The server listens on a socket that only its own account and root can access, and keeps its
@@ -19,11 +19,14 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/tooling/memdir"
 )
 
 // sharedServer returns the server that all tests in this process share. It trades durability for speed.
+// Its files are in memory if possible: no option stops all of its waits for the disk, so a busy disk would stall every test.
 var sharedServer = sync.OnceValues(func() (*Server, error) {
-	return Start("--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin")
+	return startIn(memdir.OrTemp(), []string{"--innodb-flush-method=nosync", "--innodb-flush-log-at-trx-commit=0", "--skip-log-bin"})
 })
 
 // DSN returns the DSN of a new database for the test, on a server that all tests of this process share.
@@ -59,10 +62,10 @@ var running sync.Map
 const supervisorScript = `
 set -e
 trap '' HUP INT PIPE QUIT TERM
-server=$1 client=$2 install=$3; shift 3
+server=$1 client=$2 install=$3 parent=$4; shift 4
 advice="not found: install MariaDB (apt install mariadb-server), or set IDEMPOTENCY_MYSQL to the directory of the MySQL or MariaDB binaries"
 : "${server:?$advice}" "${client:?$advice}"
-dir=$(mktemp -d "${TMPDIR:-/tmp}/mysql-XXXXXX")
+dir=$(mktemp -d "$parent/mysql-XXXXXX")
 trap 'if [ "$!" ]; then kill -9 $! || :; wait; fi; rm -r "$dir"' EXIT
 set -- --no-defaults --datadir="$dir/data" --tmpdir="$dir" "$@"
 if [ "$(id -u)" = 0 ]; then # The server does not run as root.
@@ -87,24 +90,28 @@ done`
 
 // Start starts a server with the given options, such as "--max-connections=60", and returns when it accepts
 // connections. Without options, the server has its default durability.
-func Start(options ...string) (*Server, error) {
-	s, err := newServer(options)
+func Start(options ...string) (*Server, error) { return startIn(os.TempDir(), options) }
+
+// startIn is like [Start], with the server's files under parent.
+func startIn(parent string, options []string) (*Server, error) {
+	s, err := newServer(parent, options)
 	if err != nil {
 		return nil, err
 	}
 	return s, s.launch()
 }
 
-// newServer creates a server's files in the background, without starting the server.
-func newServer(options []string) (*Server, error) {
-	return newServerFrom(findBinary("mysqld", "mariadbd", "/usr/sbin/mariadbd"), options) // On Debian, /usr/sbin is not in a user's PATH.
+// newServer creates a server's files under parent in the background, without starting the server.
+func newServer(parent string, options []string) (*Server, error) {
+	server := findBinary("mysqld", "mariadbd", "/usr/sbin/mariadbd") // On Debian, /usr/sbin is not in a user's PATH.
+	return newServerFrom(server, parent, options)
 }
 
 // newServerFrom is like newServer for the given server binary.
-func newServerFrom(server string, options []string) (*Server, error) {
+func newServerFrom(server, parent string, options []string) (*Server, error) {
 	client := findBinary("mysql", "mariadb")
 	install := findBinary("mariadb-install-db")
-	command := exec.Command("/bin/sh", append([]string{"-c", supervisorScript, "mysqllocal", server, client, install}, options...)...)
+	command := exec.Command("/bin/sh", append([]string{"-c", supervisorScript, "mysqllocal", server, client, install, parent}, options...)...)
 	command.Env = append(os.Environ(), "TZ=UTC")
 	var stderr strings.Builder
 	command.Stderr = &stderr

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
 	"os/exec"
 	"strconv"
 	"strings"
@@ -45,7 +46,7 @@ func StartTCP(binary string, options ...string) (*TCPServer, error) {
 		return nil, err
 	}
 
-	server, err := newServerFrom(binary, options)
+	server, err := newServerFrom(binary, os.TempDir(), options)
 	if err != nil {
 		return nil, err
 	}

@@ -1,6 +1,6 @@
-//go:build unix && !linux
+//go:build !linux
 
-package pgserver
+package memdir
 
 // memoryDir returns "", because no in-memory file system is known on this platform.
 func memoryDir() string { return "" }
