@@ -19,7 +19,8 @@ func memoryDir() string {
 	if err := syscall.Statfs(dir, &stat); err != nil {
 		return ""
 	}
-	if stat.Bavail < minFreeBytes/uint64(stat.Bsize) {
+	freeBytes := float64(stat.Bavail) * float64(stat.Bsize)
+	if freeBytes < minFreeBytes {
 		return ""
 	}
 	return dir
