@@ -8,6 +8,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
 )
 
 // mysqlDialect is the dialect of MySQL and MariaDB.
@@ -42,3 +43,6 @@ func (mysqlDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
 		connectionID: "CONNECTION_ID()",
 	})
 }
+
+// mysqlProcessListQuery serves the files that may not import a store.
+const mysqlProcessListQuery = mysql.ProcessListQuery

@@ -178,9 +178,13 @@ func mysqlSessions(ctx context.Context, conn *sql.Conn) ([]mysqlSession, error) 
 		transactions[match[2]] = mysqlSession{inTransaction: true, waitsForLock: match[1] != "", queryID: match[3]}
 	}
 
+	var processList string
+	if err := conn.QueryRowContext(ctx, mysqlProcessListQuery).Scan(&processList); err != nil {
+		return nil, err
+	}
 	const query = `SELECT id, info IS NOT NULL, time = 0, COALESCE(state, '')
-		FROM information_schema.processlist WHERE db <=> DATABASE() AND id <> CONNECTION_ID() ORDER BY id`
-	rows, err := conn.QueryContext(ctx, query)
+		FROM %s WHERE db <=> DATABASE() AND id <> CONNECTION_ID() ORDER BY id`
+	rows, err := conn.QueryContext(ctx, fmt.Sprintf(query, processList))
 	if err != nil {
 		return nil, err
 	}

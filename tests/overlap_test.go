@@ -294,6 +294,20 @@ func TestOverlapSeesAWaitForATableLock(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
+// On MySQL 9, information_schema.processlist fails while any session runs a statement that it cannot convert to utf8mb3.
+func TestOverlapSeesAWaitWhateverItsStatementContains(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		for name, literal := range map[string]string{"emoji": "'\U0001F389'", "binary": "_binary'\xe3\xb0\xc4'"} {
+			update := func(db *gorm.DB) error {
+				return db.Exec("UPDATE wallets SET balance = length(" + literal + ") WHERE id = 1").Error
+			}
+			runOverlap(t, db, asEvent(db, name, atomicAdd), asEndpoint(db, update)).requireEvidence(t)
+		}
+	}, testdb.MySQL)
+}
+
 func TestOverlapHoldsLongerThanTheSessionsLockTimeout(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

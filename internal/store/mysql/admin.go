@@ -276,9 +276,9 @@ const serverHealthQuery = `SELECT (SELECT GROUP_CONCAT(TABLE_NAME SEPARATOR ', '
       AND (NOT ? OR STATE LIKE 'Waiting for % to send event')),
   (SELECT COALESCE(MAX(TABLE_ROWS), 0) FROM information_schema.TABLES WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND TABLE_NAME = ?)`
 
-// processListQuery returns the name of the table of threads. On MySQL 9, reading that of information_schema fails while
+// ProcessListQuery returns the name of the table of threads. On MySQL 9, reading that of information_schema fails while
 // any session's statement has binary data or an emoji. MariaDB, and MySQL before 8.0.22, lack the other one.
-const processListQuery = "SELECT COALESCE(/*!90000 'performance_schema.processlist',*/ 'information_schema.PROCESSLIST')"
+const ProcessListQuery = "SELECT COALESCE(/*!90000 'performance_schema.processlist',*/ 'information_schema.PROCESSLIST')"
 
 type serverHealth struct {
 	nonTransactionalTables sql.NullString
@@ -292,7 +292,7 @@ func (a admin) serverCheck(tx gorm.ConnPool) store.HealthCheck {
 	return func(ctx context.Context, report *store.HealthReport) error {
 		schema := sql.NullString{String: a.table.Schema, Valid: a.table.Schema != ""}
 		var processList string
-		if err := gormconn.Unwrap(tx).QueryRowContext(ctx, processListQuery).Scan(&processList); err != nil {
+		if err := gormconn.Unwrap(tx).QueryRowContext(ctx, ProcessListQuery).Scan(&processList); err != nil {
 			return err
 		}
 		query := strings.Replace(serverHealthQuery, "{processlist}", processList, 1)
