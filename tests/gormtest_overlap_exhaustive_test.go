@@ -99,7 +99,7 @@ func TestOverlapStaysWithinTheHandlerTimeout(t *testing.T) {
 // The handlers ignore their context, so their transactions stay open, and would keep the trigger from being dropped.
 func TestOverlapFailsAndCleansUpAfterAHang(t *testing.T) {
 	t.Parallel()
-	const position = "timed out after 3s at .*exhaustive_overlap_test.go:[0-9]+"
+	const position = "timed out after 3s at .*overlap_exhaustive_test.go:[0-9]+"
 	timeout := gormtest.WithTimeout(3 * time.Second)
 	hangs := func(t *testing.T, db *gorm.DB) overlapFunc {
 		return func(ctx context.Context) error {
