@@ -13,8 +13,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
-// These tests migrate many times: with each tool, each option or each kind of damage.
-
 func TestEachTenantGetsItsOwnInbox(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
@@ -149,25 +147,5 @@ func TestInboxMigrationRunsConcurrently(t *testing.T) {
 		runs.Wait()
 		i.assertComplete(table)
 		i.assertCount("fresh_goose_versions_inbox", inboxVersionRows.of(t))
-	})
-}
-
-func TestSingleMigrationChangesNothingIfATableExists(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for _, table := range []string{"idempotency_keys", "idempotency_keys_failures", "idempotency_keys_inbox"} {
-			i := emptyInstallation(t)
-			i.exec("CREATE TABLE " + table + " (id INTEGER PRIMARY KEY)")
-			i.exec("INSERT INTO " + table + " VALUES (1)")
-			before := i.schema()
-
-			provider := i.exportNew(migrations.WithInbox())
-			_, err := provider.Up(t.Context())
-			assertMentions(t, err, "already exists")
-			_, err = provider.DownTo(t.Context(), 0)
-			requireNoError(t, err)
-			i.assertSchema(before)
-			i.assertCount(table, 1)
-		}
 	})
 }

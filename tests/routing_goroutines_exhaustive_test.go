@@ -1,0 +1,182 @@
+//go:build exhaustive
+
+package tests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// A goroutine's writes join the transaction, even while the handler is using its tx.
+func TestGoroutinesWriteConcurrentlyWithHandlerTx(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		const rounds = 200
+		for n := range rounds {
+			_, err := idempotency.Do(db, "s", fmt.Sprint(n), nil, func(tx *gorm.DB) error {
+				errs := make([]error, 3)
+				var goroutines sync.WaitGroup
+				for i := range errs {
+					goroutines.Go(func() {
+						time.Sleep(time.Duration(n*i) * time.Microsecond)
+						errs[i] = writeOrder(db.WithContext(tx.Statement.Context))
+					})
+				}
+				err := errors.Join(writeOrder(tx), writeOrder(tx), writeOrder(tx))
+				goroutines.Wait()
+				return errors.Join(err, errors.Join(errs...))
+			})
+			requireNoError(t, err)
+		}
+		assertOrderCount(t, db, "e", 6*rounds)
+	})
+}
+
+// A goroutine that outlives its handler writes in the transaction while it is open, and independently afterwards. Every
+// write that reported success is committed, unless the delivery fails. After a failed delivery, the goroutine's writes
+// are rejected.
+func TestGoroutineThatOutlivesItsHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		// The library inspects statements only while some handler is running.
+		holdKey(t, openDB(t, dbOptions{}), "s", "another", nil)
+		for n := range 20 {
+			id := fmt.Sprint(n)
+			ended := make(chan struct{})
+			stopped := make(chan struct{})
+			var succeeded atomic.Int64
+			var lastErr error
+			_, err := idempotency.Do(db, "s", id, nil, func(tx *gorm.DB) error {
+				db := db.WithContext(tx.Statement.Context)
+				go func() {
+					defer close(stopped)
+					for last := false; !last; {
+						select {
+						case <-ended:
+							last = true
+						default:
+						}
+						lastErr = db.Create(&order{Event: id}).Error
+						if lastErr == nil {
+							succeeded.Add(1)
+						}
+					}
+				}()
+				eventually(t, "the goroutine writes", func() bool { return succeeded.Load() > 0 })
+				if n%4 == 0 {
+					return errRollback
+				}
+				return nil
+			})
+			close(ended)
+			<-stopped
+			if err == nil {
+				requireNoError(t, lastErr)
+				assertOrderCount(t, db, id, succeeded.Load())
+			} else {
+				requireError(t, lastErr, idempotency.ErrRefused)
+				assertNoKey(t, db, "s", id)
+				assertOrderCount(t, db, id, 0)
+			}
+		}
+	})
+}
+
+// A handler whose transaction was used by other handles leaks no goroutines. This test is not parallel, because it
+// counts all goroutines.
+func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see above
+	var oneDatabase sync.Mutex
+	testdb.Each(t, func(t *testing.T) {
+		oneDatabase.Lock()
+		t.Cleanup(oneDatabase.Unlock)
+		db := openDB(t, dbOptions{maxConns: 1})
+		requireProcessed(t, db, "first")
+		before := runtime.NumGoroutine()
+		for n := range 20 {
+			id := fmt.Sprint(n)
+			handler := func(*gorm.DB) error {
+				_, err := idempotency.Tx(db)
+				return errors.Join(err, writeOrder(db))
+			}
+			_, err := idempotency.Do(db, "s", id, nil, handler)
+			requireNoError(t, err)
+			requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+				_, err := idempotency.Do(tx, "s", "joined "+id, nil, func(*gorm.DB) error {
+					_, err := idempotency.Do(tx, "s", "joined "+id, nil, mustNotRun(t))
+					requireError(t, err, idempotency.ErrReentrant)
+					return handler(tx)
+				})
+				return err
+			}))
+		}
+		eventually(t, "the goroutines end", func() bool { return runtime.NumGoroutine() < before+20 })
+	}, testdb.GoroutineFallback)
+}
+
+func TestGoroutineWithASiblingSpanJoins(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		if strings.HasSuffix(t.Name(), "/Handler") {
+			enter = viaRetryingHandler // The usual one cancels its own copy of the context.
+		}
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		request := t.Context()
+		for _, result := range []error{errRollback, nil} {
+			err := enter(db.WithContext(withTraceID(request)), "e", func(*gorm.DB) error {
+				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(withTraceID(request))) }))
+				return result
+			})
+			requireFailure(t, err, result)
+		}
+		assertOrderCount(t, db, "e", 1)
+		assertWarnings(t, logs, "if they are the handler's work, give them its context")
+	}, testdb.GoroutineFallback)
+}
+
+// The application's context has a custom type and no values. The tracer's value must not make it look unrelated.
+func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
+		requireNoError(t, db.Callback().Create().Before("idempotency:handler:begin").Register("tracer", startSpan))
+		requireNoError(t, db.Callback().Raw().Before("idempotency:handler").Register("tracer", startSpan))
+		application := &frameworkContext{Context: context.Background()}
+		requireFailure(t, enter(db.WithContext(withTraceID(application)), "e", func(*gorm.DB) error {
+			for _, name := range []string{"Create", "Exec"} {
+				requireNoError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }))
+			}
+			return errRollback
+		}), errRollback)
+		assertOrderCount(t, db, "e", 0)
+	}, testdb.GoroutineFallback)
+}
+
+// The span's value must not make a context that derives from the caller's look like that of another request.
+func TestTraceDoesNotChangeWhichStatementsJoin(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{config: new(spanRecorder).config()})
+		caller := withTraceID(t.Context())
+		requireFailure(t, enter(db.WithContext(caller), "e", func(*gorm.DB) error {
+			write := func() error { return writeOrder(db.WithContext(withTraceID(caller))) }
+			return errors.Join(write(), onGoroutine(write), errRollback)
+		}), errRollback)
+		assertOrderCount(t, db, "e", 0)
+	}, testdb.GoroutineFallback)
+}

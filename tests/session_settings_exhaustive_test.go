@@ -1,0 +1,46 @@
+//go:build exhaustive
+
+package tests
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// Once a handler has moved the key table, every call in a caller's transaction on that pool checks the search path.
+func TestCheckOfTheSearchPathIsSafeDuringOtherCalls(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		newTenantSchema(t, dsn, "acme")
+		requireNoError(t, entryPoints["joined"](db, "moves", switchesToAcme["SET LOCAL"]))
+
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			tx = tx.WithContext(t.Context())
+			tx.Statement.ConnPool = &wrappedTx{ConnPool: tx.Statement.ConnPool, TxCommitter: tx.Statement.ConnPool.(gorm.TxCommitter)}
+			var calls sync.WaitGroup
+			for worker := range 4 {
+				calls.Go(func() {
+					for i := range 50 {
+						assertNoError(t, viaDo(tx, fmt.Sprint(worker, " ", i), writeOrder))
+					}
+				})
+			}
+			calls.Wait()
+			return nil
+		}))
+		assertOrderCount(t, db, "e", 200)
+	}, testdb.PostgreSQL)
+}
+
+// wrappedTx is a transaction as a plugin wraps it.
+type wrappedTx struct {
+	gorm.ConnPool
+	gorm.TxCommitter
+}
