@@ -10,19 +10,22 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// waitPerMember limits how long after its start a statement holds up the next group. A slower one is mostly waiting for a disk,
-// a replica or the network, and the next one can do that at the same time.
+// This file forms the groups of a shared statement. groups.go defines the terms.
+
+// The next group waits for a running statement for at most waitPerMember times that statement's number of members. After
+// that, both run concurrently, because such a slow statement is mostly waiting for a disk, a replica or the network.
 const waitPerMember = 400 * time.Microsecond
 
-// errNoResult is the error of the members whose statement has panicked, or has not returned in time.
+// errNoResult is what a member gets if its group's statement has panicked, or has not returned in time.
 var errNoResult = fmt.Errorf("%w: the shared statement did not return", store.ErrOutcomeUnknown)
 
-// grouper collects the callers that arrive while a statement runs, and runs the next one for all of them.
+// grouper collects the members that arrive while a statement is running, and then runs one statement for all of them.
 type grouper[Member, Result any] struct {
 	// statement returns a result for each member, or an error.
 	statement func(context.Context, []Member) ([]Result, error)
 
-	// sharedCtx has the values for a statement of several members, which must not appear in the trace of any one of them.
+	// sharedCtx provides the context values of a statement that has several members. With a member's own context, the
+	// statement would appear in that member's trace.
 	sharedCtx context.Context
 	timeout   time.Duration
 
@@ -32,7 +35,8 @@ type grouper[Member, Result any] struct {
 	latest startedStatement
 }
 
-// startedStatement is what a group waits for. It does not refer to the results, so that an idle inbox keeps no payloads.
+// startedStatement lets the next group wait for a statement. It does not point to the statement's group, whose results
+// would keep payloads in memory while the inbox is idle.
 type startedStatement struct {
 	done      <-chan struct{}
 	waitUntil time.Time
@@ -42,8 +46,10 @@ type group[Member, Result any] struct {
 	// members does not change once the group is no longer open.
 	members []Member
 
+	// previous is the statement that this group waits for.
 	previous startedStatement
-	full     chan struct{}
+	// full is closed when the group has store.MaxGroup members.
+	full chan struct{}
 
 	// results and err are valid once done is closed.
 	results []Result
@@ -51,7 +57,8 @@ type group[Member, Result any] struct {
 	done    chan struct{}
 }
 
-// join returns the statement's result for member. The first member of a group runs the statement, and its ctx can cancel it.
+// join adds member to the open group, and returns its result. The caller that opens a group runs the statement, so that
+// caller's ctx can cancel it for all members.
 func (g *grouper[Member, Result]) join(ctx context.Context, member Member) (Result, error) {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
@@ -89,7 +96,7 @@ func (g *grouper[Member, Result]) add(member Member) (own *group[Member, Result]
 	return own, len(own.members) - 1
 }
 
-// closeOpenGroup requires g.mu.
+// closeOpenGroup makes later members form a new group, which waits for this one. The caller must hold g.mu.
 func (g *grouper[Member, Result]) closeOpenGroup() {
 	wait := time.Duration(len(g.open.members)) * waitPerMember
 	g.latest = startedStatement{done: g.open.done, waitUntil: time.Now().Add(wait)}
@@ -105,7 +112,8 @@ func (g *grouper[Member, Result]) start(own *group[Member, Result]) {
 		case <-time.After(wait):
 		}
 	}
-	runtime.Gosched() // Those who shared the last step with this member are runnable, and about to join.
+	// Other workers have often just got a result from the same statement as this one. Yielding lets them join.
+	runtime.Gosched()
 
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -5,9 +5,10 @@ import (
 	"time"
 )
 
-// By default, database/sql keeps two idle connections. Workers return theirs between statements, so the pool keeps closing
-// and opening them, which can triple the database's load. The pool belongs to the application, so Run warns of that. It also
-// stops sharing statements, because the members of a group return their connections together, and the pool would close more.
+// By default, database/sql keeps two idle connections. Workers return their connections between statements, so such a pool
+// keeps closing and opening them, which can triple the database's load. Run does not change the application's pool, but
+// logs a warning. It also stops sharing statements (see groups.go), because workers that wait for the same statement are idle
+// together, so the pool would close even more connections.
 
 const (
 	// A pool keeps reconnecting if it closes connections on reconnectLimit occasions within reconnectPeriod. Counting
@@ -27,7 +28,8 @@ type reconnectDetector struct {
 	reported bool
 }
 
-// observe takes the pool's statistics after an attempt. It returns true at most once.
+// observe is called with the pool's statistics after each attempt. It reports true once, when the pool is first found to
+// keep reconnecting.
 func (r *reconnectDetector) observe(stats sql.DBStats, now time.Time) bool {
 	if now.After(r.periodEnd) {
 		r.periodEnd = now.Add(reconnectPeriod)

@@ -381,7 +381,7 @@ func (d *delivery) send(ctx context.Context) {
 		}
 		got = response{Kind: kindNone, Body: err.Error()}
 	}
-	d.mu.Lock() // Redaction can copy a large body, so it needs the lock too.
+	d.mu.Lock() // Redact under the lock, so that only one large body is copied at a time.
 	defer d.mu.Unlock()
 	if d.secret != "" { // An endpoint may echo the request.
 		got.Body = strings.ReplaceAll(got.Body, d.secret, "[redacted]")

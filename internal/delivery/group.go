@@ -8,8 +8,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// Group lets a delivery that has a Before function share statements with others. If a method reports false, the delivery
-// takes that step alone.
+// Group lets a delivery that has a Before function share statements with other deliveries: see inbox/groups.go. If a method
+// reports false, the delivery sends its own statements instead.
 type Group interface {
 	// IsFree reports that the key has no committed row.
 	IsFree(ctx context.Context) bool
@@ -26,7 +26,8 @@ var WithGroup func(Group) any
 // cancellationWait is the time for the server to release the keys of a cancelled statement.
 const cancellationWait = time.Second
 
-// processInGroup is process for a delivery that has a Group.
+// processInGroup commits the key through d.Group, and falls back to process. If the outcome of the shared commit is unknown,
+// only a new claim or a different digest proves that it had no effect.
 func (d *Delivery) processInGroup(ctx context.Context) Result {
 	committed, err := d.Group.Commit(ctx, d.Digest)
 	if committed {
