@@ -7,7 +7,8 @@
 //	go run ./tests/mutants -all-tests NAME # run all tests of the mutant's package, not only those it names
 //
 // The changes are applied with go test -overlay, so the checkout is never modified. The exit status is 1 if a mutant
-// survives, does not compile or is out of date, or if the tests fail without a mutation.
+// survives, does not compile or is out of date, or if the tests fail without a mutation. A mutant whose tests run for
+// five minutes counts as killed, and the summary names it: check that it hangs, and that the machine was not just slow.
 //
 // The mutants are listed in the table_*.go files. The command imports only the standard library.
 package main
@@ -59,7 +60,7 @@ func run() error {
 		}
 		selected = selectByFile(root, selected, changed)
 	}
-	r := runner{root: root, out: os.Stdout, allTests: *allTests}
+	r := runner{root: root, out: os.Stdout, timeout: testTimeout, allTests: *allTests}
 	return r.run(ctx, selected)
 }
 

@@ -17,15 +17,23 @@ import (
 	"time"
 )
 
-// workers is the number of mutants that are tested concurrently. Some are killed only by a test's timeout, and leave
-// their core idle until then.
+// workers is the number of mutants that are tested concurrently. Some are killed only when a test gives up waiting, and
+// leave their core idle until then.
 const workers = 3
+
+// testTimeout limits each run of go test.
+const testTimeout = 5 * time.Minute
+
+// byTimeout is the killer of a mutant whose tests were still running at the runner's timeout, and had not failed. They
+// may have hung because of the mutant, but a slow machine has the same result.
+const byTimeout = "the runner's timeout"
 
 // Patterns in the output of go test.
 var (
 	buildFailure = regexp.MustCompile(`(?m)^FAIL\s.*\[(build|setup) failed\]$`)
 	testFailure  = regexp.MustCompile(`(?m)^--- FAIL: (\S+)`)
-	crash        = regexp.MustCompile(`(?m)^(panic|fatal error): .*`) // A test timeout is a panic too.
+	timeoutPanic = regexp.MustCompile(`(?m)^panic: test timed out after `)
+	crash        = regexp.MustCompile(`(?m)^(panic|fatal error): .*`)
 )
 
 var testDeclaration = regexp.MustCompile(`(?m)^func (Test\w+)\(t \*testing\.T\)`)
@@ -38,6 +46,8 @@ type runner struct {
 	// root is the absolute path of the repository.
 	root string
 	out  io.Writer
+	// timeout limits each run of go test.
+	timeout time.Duration
 	// allTests makes the runner ignore the test names of the mutants, and run their whole packages.
 	allTests bool
 }
@@ -55,7 +65,10 @@ func (r runner) run(ctx context.Context, mutants []mutant) error {
 	if err := r.checkBaseline(ctx, valid); err != nil {
 		return err
 	}
-	killed := r.killAll(ctx, valid)
+	killed, timedOut := r.killAll(ctx, valid)
+	if len(timedOut) > 0 {
+		fmt.Fprintf(r.out, "killed only by %s of %v, and not by a failed test: %s\n", byTimeout, r.timeout, strings.Join(timedOut, ", "))
+	}
 	if killed < len(mutants) {
 		return fmt.Errorf("only %d of %d mutants were killed", killed, len(mutants))
 	}
@@ -77,12 +90,12 @@ func (r runner) checkBaseline(ctx context.Context, mutants []mutant) error {
 	return nil
 }
 
-// killAll tests the mutants concurrently, and returns how many were killed.
-func (r runner) killAll(ctx context.Context, mutants []mutant) int {
+// killAll tests the mutants concurrently. It returns how many were killed, and the names of those among them that only
+// the runner's timeout has killed.
+func (r runner) killAll(ctx context.Context, mutants []mutant) (killed int, timedOut []string) {
 	var (
-		mu     sync.Mutex // guards killed and r.out
-		killed int
-		group  sync.WaitGroup
+		mu    sync.Mutex // guards the results and r.out
+		group sync.WaitGroup
 	)
 	queue := make(chan mutant)
 	for range workers {
@@ -98,6 +111,9 @@ func (r runner) killAll(ctx context.Context, mutants []mutant) int {
 					r.report(m, time.Since(start), "killed by "+killer)
 					killed++
 				}
+				if killer == byTimeout {
+					timedOut = append(timedOut, m.name)
+				}
 				mu.Unlock()
 			}
 		})
@@ -110,11 +126,11 @@ func (r runner) killAll(ctx context.Context, mutants []mutant) int {
 	}
 	close(queue)
 	group.Wait()
-	return killed
+	return killed, timedOut
 }
 
-// kill runs the tests with the mutation applied. It returns the failed test or the panic that killed the mutant, or an
-// error if nothing did.
+// kill runs the tests with the mutation applied. It returns what killed the mutant: a failed test, a panic or
+// byTimeout. It returns an error if nothing did.
 func (r runner) kill(ctx context.Context, m mutant) (string, error) {
 	source, err := m.mutatedSource(r.root)
 	if err != nil {
@@ -130,6 +146,9 @@ func (r runner) kill(ctx context.Context, m mutant) (string, error) {
 	if match := testFailure.FindStringSubmatch(log); match != nil {
 		return match[1], nil
 	}
+	if timeoutPanic.MatchString(log) {
+		return byTimeout, nil
+	}
 	if message := crash.FindString(log); message != "" {
 		return message, nil
 	}
@@ -139,7 +158,7 @@ func (r runner) kill(ctx context.Context, m mutant) (string, error) {
 // goTest runs tests and returns their output. It runs in the package's directory, which may belong to another module.
 func (r runner) goTest(ctx context.Context, s suite, tests []string, files overlay) (string, error) {
 	packageDir := filepath.Join(r.root, s.pkg)
-	args := []string{"test", "-tags=exhaustive", "-count=1", "-vet=off", "-ldflags=-s -w", "-failfast", "-timeout=5m"}
+	args := []string{"test", "-tags=exhaustive", "-count=1", "-vet=off", "-ldflags=-s -w", "-failfast", "-timeout=" + r.timeout.String()}
 	if !r.allTests {
 		args = append(args, "-run=^("+strings.Join(tests, "|")+")$")
 		if err := files.omitOtherTests(packageDir, tests); err != nil {

@@ -5,6 +5,7 @@ package main
 import (
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestRunner(t *testing.T) {
@@ -26,7 +27,7 @@ func TestRunner(t *testing.T) {
 		t.Run(test.mutant.name, func(t *testing.T) {
 			t.Parallel()
 			var out strings.Builder
-			err := runner{root: repositoryRoot(t), out: &out}.run(t.Context(), []mutant{test.mutant})
+			err := runner{root: repositoryRoot(t), out: &out, timeout: testTimeout}.run(t.Context(), []mutant{test.mutant})
 			if (err != nil) != test.wantErr {
 				t.Errorf("got error %v, want an error: %t", err, test.wantErr)
 			}
@@ -37,5 +38,22 @@ func TestRunner(t *testing.T) {
 				t.Errorf("got output %q, want it to contain %q", out.String(), test.want)
 			}
 		})
+	}
+}
+
+func TestSummaryNamesTheMutantsThatOnlyTheTimeoutKills(t *testing.T) {
+	t.Parallel()
+	mutants := []mutant{
+		absMutant("fails", "return -n", "return n", "TestAbs"),
+		absMutant("panics", "return -n", `panic("bug")`, "TestAbs"),
+		absMutant("hangs", "return -n", "select {}", "TestAbs"),
+	}
+	var out strings.Builder
+	if err := (runner{root: repositoryRoot(t), out: &out, timeout: 10 * time.Second}).run(t.Context(), mutants); err != nil {
+		t.Fatal(err)
+	}
+	const want = "killed only by the runner's timeout of 10s, and not by a failed test: hangs\n3 of 3 mutants were killed\n"
+	if !strings.HasSuffix(out.String(), want) {
+		t.Errorf("got output %q, want it to end with %q", out.String(), want)
 	}
 }

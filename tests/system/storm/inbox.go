@@ -29,8 +29,8 @@ const (
 	maxBacklog = 60
 	// maxOutage exceeds the time for which an endpoint retries a failed statement.
 	maxOutage = 10 * time.Second
-	// drainTimeout limits the wait for the inbox to empty after the faults have stopped.
-	drainTimeout = 5 * time.Minute
+	// longDrainTimeout is the drainTimeout of the command, whose runs can leave a large backlog.
+	longDrainTimeout = 5 * time.Minute
 
 	// poisonEvent is the ID of an event whose handler kills its process.
 	poisonEvent = "evt_poison"
@@ -40,6 +40,8 @@ const (
 type inboxStorm struct {
 	*storm
 
+	// drainTimeout limits each wait for the workers, such as for the inbox to empty after the faults have stopped.
+	drainTimeout time.Duration
 	// poison lists the poison events. A run with any lasts until they have used up their attempts.
 	poison  []string
 	bank    *bank
@@ -266,10 +268,10 @@ func stripePayload(id string, pendingWebhooks int) []byte {
 
 // deliver sends a delivery to a worker, and then to the others in turn, until it is acknowledged.
 func (s *inboxStorm) deliver(ctx context.Context, worker int, id string, payload []byte) {
-	deadline := time.Now().Add(drainTimeout)
+	deadline := time.Now().Add(s.drainTimeout)
 	for ; ctx.Err() == nil; worker++ {
 		if !s.faultsStopped.Load() {
-			deadline = time.Now().Add(drainTimeout)
+			deadline = time.Now().Add(s.drainTimeout)
 		}
 		if time.Now().After(deadline) {
 			s.violated("%s: no delivery was acknowledged, even after the faults had stopped", id)
@@ -330,7 +332,7 @@ func (s *inboxStorm) drain(ctx context.Context) {
 		queries = append(queries, prepared, queries[0], prepared)
 	}
 	began := time.Now()
-	await(ctx, drainTimeout, func(ctx context.Context) bool { return s.areAllZero(ctx, queries) })
+	await(ctx, s.drainTimeout, func(ctx context.Context) bool { return s.areAllZero(ctx, queries) })
 	s.drainTime = time.Since(began)
 }
 

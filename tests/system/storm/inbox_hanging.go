@@ -126,7 +126,7 @@ func (s *inboxStorm) checkHandover(ctx context.Context) error {
 
 // recoverBank ends the hang once the events have been processed, which must not depend on it.
 func (s *inboxStorm) recoverBank(ctx context.Context) {
-	if !await(ctx, drainTimeout, s.areEventsProcessed) {
+	if !await(ctx, s.drainTimeout, s.areEventsProcessed) {
 		s.violated("Handle and Webhook messages were not processed before the hanging bank recovered")
 	}
 	s.hangingBank.recovered.Store(true)

@@ -402,16 +402,16 @@ func (s *inboxStorm) blockAndRetry(ctx context.Context, source string, retryAt t
 		return s.isZero(ctx, countMessages+` AND run_at IS NULL`, blocked.name)
 	}
 
-	if !await(ctx, drainTimeout, adds(blocked)) || !await(ctx, drainTimeout, isDead) {
+	if !await(ctx, s.drainTimeout, adds(blocked)) || !await(ctx, s.drainTimeout, isDead) {
 		s.violated("%s: the broken change has not become a dead letter", blocked.name)
 		return
 	}
-	if !await(ctx, drainTimeout, adds(bystander)) || !await(ctx, drainTimeout, hasBystanderFinished) {
+	if !await(ctx, s.drainTimeout, adds(bystander)) || !await(ctx, s.drainTimeout, hasBystanderFinished) {
 		s.violated("%s: its messages were not processed while another key had a dead letter", bystander.name)
 	}
 	sleep(ctx, time.Until(retryAt))
 	s.observer.broken.Delete(blocked.name)
-	if await(ctx, drainTimeout, retries) { // Otherwise checkInboxTable reports it.
+	if await(ctx, s.drainTimeout, retries) { // Otherwise checkInboxTable reports it.
 		s.count("dead letter with an ordering key retried")
 	}
 }

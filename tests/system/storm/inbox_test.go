@@ -22,7 +22,7 @@ func TestPlantedInboxBugsAreFound(t *testing.T) {
 		t.Run(bug, func(t *testing.T) {
 			const runs = 10
 			for seed := range runs {
-				s := &inboxStorm{storm: &storm{database: onPostgres, seed: uint64(seed + 1), bug: bug}}
+				s := &inboxStorm{storm: &storm{database: onPostgres, seed: uint64(seed + 1), bug: bug}, drainTimeout: longDrainTimeout}
 				length := time.Duration(2+seed) * time.Second // A busy machine completes few deliveries.
 				if err := s.run(t.Context(), length); err != nil && !errors.Is(err, errViolated) {
 					t.Fatal(err)
@@ -39,6 +39,7 @@ func TestPlantedInboxBugsAreFound(t *testing.T) {
 // Without a planted bug, the same brief run has no violation. Mutants use this test to plant bugs in package inbox.
 func TestInboxUnderFaults(t *testing.T) {
 	s := &inboxStorm{storm: &storm{database: onPostgres, seed: 1}}
+	s.drainTimeout = 90 * time.Second // The checker must report a lost message before the timeout of tests/mutants.
 	if err := s.run(t.Context(), 9*time.Second); err != nil {
 		t.Fatal(err)
 	}

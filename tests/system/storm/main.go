@@ -91,7 +91,7 @@ func runFromFlags() error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
 	if *testInbox {
-		return (&inboxStorm{storm: &s, poison: []string{poisonEvent}}).run(ctx, *length)
+		return (&inboxStorm{storm: &s, drainTimeout: longDrainTimeout, poison: []string{poisonEvent}}).run(ctx, *length)
 	}
 	return s.run(ctx, *length)
 }
