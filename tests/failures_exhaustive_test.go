@@ -41,6 +41,7 @@ func TestFailuresTableKeepsTheNewest(t *testing.T) {
 	})
 }
 
+// Each failure is listed once, unless the server stalls for so long that its write times out. A warning then counts it.
 func TestConcurrentFailuresAreAllListed(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -52,10 +53,43 @@ func TestConcurrentFailuresAreAllListed(t *testing.T) {
 			pool, err := db.DB()
 			requireNoError(t, err)
 			pool.SetMaxIdleConns(conns)
-			failFromWorkers(t, 600, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
-			awaitFailureRows(t, db, "times = 1", 600)
+			const failures = 600
+			failFromWorkers(t, failures, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
+			eventually(t, "each failure is listed once, or its write has timed out", func() bool {
+				listed := queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE times = 1")
+				return listed+countTimedOut(logs) >= failures // A write that timed out may still have succeeded.
+			})
+			awaitFailureRows(t, db, "times <> 1", 0)
 		}
 	})
+}
+
+func TestFailureWhoseWriteTimesOutIsLoggedAsDropped(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
+		requireProcessed(t, db, "dropped")
+		unlock := lockFailuresTable(t, dsn)
+		failWithMismatch(t, db, "dropped")
+		eventually(t, "a warning counts the failure", func() bool { return countTimedOut(logs) == 1 })
+		unlock()
+		failDelivery(t, db, "listed", reasonError("declined"))
+		awaitFailureRows(t, db, "event_id = 'listed'", 1)
+	}, testdb.Server) // On SQLite, a write that meets a lock fails sooner, and is retried.
+}
+
+// countTimedOut returns the number of failures that were logged as dropped because their write had timed out.
+func countTimedOut(logs *logRecorder) (total int) {
+	const format = "warn idempotency: cannot record failed events (%d dropped): context deadline exceeded"
+	for _, line := range logs.linesAt("warn") {
+		var count int
+		if _, err := fmt.Sscanf(line, format, &count); err == nil {
+			total += count
+		}
+	}
+	return total
 }
 
 func TestFailuresOfALargeBatchAreAllListed(t *testing.T) {
