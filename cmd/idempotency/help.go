@@ -233,6 +233,10 @@ Inputs:
   The payload of --body is limited to 256 MiB, from a file or standard input.
   So is the total of the distinct responses that deliver receives.
 
+  deliver needs about ten times the payload's size in memory, so 500 MiB for a
+  payload of 50 MiB. It needs more if the payload has very many top-level
+  fields, or much HTML.
+
   "demo --payloads" accepts 1 MiB per file, and 256 MiB in total.
 
   "migrate export" reads 64 KiB at a time, so your migrations may have any size.`
