@@ -84,17 +84,17 @@ func TestReadmeInboxExtendsTheQuickStart(t *testing.T) {
 	t.Parallel()
 	q := newQuickStart(t)
 	gormtest.MigrateInbox(t, q.db)
-	q.program = withImports(t, q.program, "fmt", inboxPackage)
+	q.program = withImports(t, q.program, inboxPackage)
 	q.program = insertBefore(t, q.program, lastLineOfRun, `in, _ := inbox.New(gormDB, inbox.Config{})
 		go in.Run(ctx)
-		secret := os.Getenv("IDEMPOTENCY_SECRET")
+		event := struct{ ID string }{ID: "evt_1"}
+		body := []byte("tea")
 		notify := func(context.Context, string, []byte) error { return nil }
 	`)
-	q.addToRun("README.md", "in.Webhook")
+	q.addToRun("README.md", "in.Add")
 
 	q.start()
-	q.shell(`echo '{"repository": {"id": 7}}' | idempotency deliver http://` + documentedAddress + "/webhooks/github --sender github --body -")
-	q.waitForRows(1, "idempotency_keys WHERE source = 'notify' AND event_id LIKE 'repo-7/%'")
+	q.waitForRows(1, "idempotency_keys WHERE source = 'receipt' AND event_id = 'evt_1'")
 }
 
 // The example's own tests run this code.
