@@ -30,7 +30,7 @@ import (
 //
 // The context of store has the request's values, and ends after 30 seconds, whether or not the provider is still waiting.
 // Until then, store is retried after a transient database failure. If it fails, the response is 500, except 200 for
-// [Skip], 413 for an [http.MaxBytesError], and 422 for an error from [idempotency.Permanent].
+// [idempotency.ErrSkip], 413 for an [http.MaxBytesError], and 422 for an error from [idempotency.Permanent].
 //
 // Accept panics where Handler does.
 func Accept(db *gorm.DB, sender Sender, store func(ctx context.Context, event Event) error) http.Handler {

@@ -10,8 +10,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// Skip is returned by a handler to ignore an event, such as one from a different version of the provider's API. The
-// response is 200 and nothing is stored, so another delivery of the event can still be processed.
+// Skip is another name for [idempotency.ErrSkip], which a handler returns to ignore an event. The response is 200 and
+// nothing is stored, so another delivery of the event can still be processed.
 var Skip = idempotency.ErrSkip //nolint:errname,revive // Named like fs.SkipDir.
 
 // ErrBody means that the request body is incomplete, or is not valid JSON where JSON is expected.
@@ -32,14 +32,14 @@ var (
 		"restore it with r.Body = io.NopCloser(bytes.NewReader(body))")
 )
 
-// handlerError marks the error of a handler as errHandler. It does not join the two, which would turn Skip into a failure.
+// handlerError marks the error of a handler as errHandler. It does not join the two, which would turn ErrSkip into a failure.
 type handlerError struct{ cause error }
 
 func (e handlerError) Error() string      { return errHandler.Error() + ": " + e.cause.Error() }
 func (e handlerError) Unwrap() error      { return e.cause }
 func (handlerError) Is(target error) bool { return target == errHandler }
 
-// isSkip reports whether err is Skip, and is not joined with a failure.
+// isSkip reports whether err is ErrSkip, and is not joined with a failure.
 func isSkip(err error) bool { return err != nil && idempotency.Decide(err) == idempotency.Ack }
 
 // bodyTooLargeError is errBodyTooLarge with the limit, in bytes.
@@ -73,7 +73,7 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 //
 // Errors that a retry could fix get a 5xx status, because several webhook providers drop an event after a 4xx:
 //
-//   - 200 without a body for [Skip]
+//   - 200 without a body for [idempotency.ErrSkip]
 //   - 400 for [idempotency.ErrInvalidKey] and [ErrBody]
 //   - 401 for [ErrSignature]
 //   - 422 for [idempotency.ErrDigestMismatch], and for an error from [idempotency.Permanent]

@@ -40,7 +40,7 @@ type handlerState struct {
 	// limitStream makes the handler's context end a grace period after the client has left. It may be called repeatedly.
 	limitStream func()
 
-	// skip is the Skip that the handler has passed to Error, if any.
+	// skip is the ErrSkip that the handler has passed to Error, if any.
 	skip atomic.Pointer[error]
 
 	// returned is true once the handler no longer holds the key. Its context may still be in use.

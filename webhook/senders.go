@@ -19,7 +19,7 @@ const day = 24 * time.Hour
 // The thin and the snapshot form of one change have different IDs, so process only one of them.
 //
 // Two endpoints with different API versions both receive each event, with the same ID and different bodies. Give each
-// its own Source, and return [Skip] from the handler that should not process the event.
+// its own Source, and return [idempotency.ErrSkip] from the handler that should not process the event.
 func Stripe(secrets ...string) Sender {
 	requireSecrets("Stripe", secrets)
 	id := FieldID("id")

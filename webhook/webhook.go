@@ -172,7 +172,7 @@ func (h receiver) serving(serveEvent func(http.ResponseWriter, *http.Request, Ev
 	})
 }
 
-// skipOrFail responds with 200 if err is Skip, and reports a failure otherwise.
+// skipOrFail responds with 200 if err is ErrSkip, and reports a failure otherwise.
 func (h receiver) skipOrFail(w http.ResponseWriter, r *http.Request, event Event, err error) {
 	if isSkip(err) {
 		h.respond(w, http.StatusOK, nil, nil)

@@ -55,7 +55,7 @@ use it in production. To retry an event that failed, see "idempotency retry".
 Half of the deliveries, up to 50, are concurrent. The endpoint passes if all but
 one replay the first response with the header "Idempotent-Replayed: true". If
 you call Idempotent yourself, set it when Result.Replayed is true. A handler
-that returns webhook.Skip gives no replays. An inbox only has to accept every
+that returns ErrSkip gives no replays. An inbox only has to accept every
 delivery. To check your database writes as well, use gormtest.Hammer.
 
 Each run uses a new event ID, which also replaces the ID in a --body file. Other
