@@ -197,7 +197,7 @@ Processed events:
   a source that has at most 5,000, and a search fails after 10 seconds.
 
   On PostgreSQL, a search of old times can take seconds once millions of keys
-  have been swept. See docs/operations.md#rebuilding-the-brin-index.
+  have been swept. See docs/reference/recipes.md#rebuilding-the-brin-index.
 
   A lookup without a source covers the first 1,000 sources.
 

@@ -96,14 +96,14 @@ func TestFormatDurationRoundTrips(t *testing.T) {
 
 func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 	t.Parallel()
-	manual, err := os.ReadFile("../../docs/operations.md")
+	manual, err := os.ReadFile("../../docs/reference/recipes.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	check := regexp.MustCompile(`(?m)^idempotency (list .*) \| grep -q (\w+)$`).FindStringSubmatch(string(manual))
 	query := regexp.MustCompile(`SELECT event_id FROM [^;]+`).FindString(string(manual))
 	if check == nil || query == "" {
-		t.Fatal("docs/operations.md does not have both checks")
+		t.Fatal("docs/reference/recipes.md does not have both checks")
 	}
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)

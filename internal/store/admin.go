@@ -206,7 +206,7 @@ func (e *SearchTimeoutError) Unwrap() error { return e.Err }
 // Advice reports how far the search got and what to do, without the text of the database's error.
 func (e *SearchTimeoutError) Advice() string {
 	return "The keys from before " + e.At.UTC().Format(time.RFC3339) + " could not be searched in time. " +
-		"Search for the start of an event ID, or rebuild the BRIN index: see docs/operations.md#rebuilding-the-brin-index"
+		"Search for the start of an event ID, or rebuild the BRIN index: see docs/reference/recipes.md#rebuilding-the-brin-index"
 }
 
 // KeySummary is the part of a key's row that a list shows.
