@@ -15,11 +15,11 @@ import (
 //     idempotency key.
 //  3. It delivers each event once more. Nothing may change, and the response must be the one from step 2.
 //
-// Step 2 delays its first commits, normally by 250 ms, so that other events read the old rows. To find a lost update, or a
-// status check that passes twice, let several events other than event 0 change one row, and check its value afterwards.
-// That needs PostgreSQL, or MySQL with more than one connection: otherwise handlers run one at a time. A HandlerTimeout,
-// Wait or deadline below a second shortens the delay. See docs/testing.md#race-tests, and [Overlap] for a race with any
-// other code.
+// Step 2 delays its first commits, normally by 250 ms, so that the handlers of other events read the old rows. This can
+// expose a lost update, or two handlers that both pass the same status check. To test for these, let several events other
+// than event 0 change one row, and check its value afterwards. That needs PostgreSQL, or MySQL with more than one
+// connection: otherwise handlers run one at a time. The delay is shorter if Config.HandlerTimeout, Config.Wait or the
+// context's timeout is less than a second. See docs/testing.md#race-tests, and [Overlap] for a race with any other code.
 //
 // db must have the plugin and the application's tables, in a database that only this call uses, such as one from
 // [Open]. Seed the data that all events need, such as stock for 20 orders. To log changed rows, Hammer needs the

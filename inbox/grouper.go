@@ -12,8 +12,8 @@ import (
 
 // This file forms the groups of a shared statement. groups.go defines the terms.
 
-// The next group waits for a running statement for at most waitPerMember times that statement's number of members. After
-// that, both run concurrently, because such a slow statement is mostly waiting for a disk, a replica or the network.
+// waitPerMember limits how long a group waits for the previous statement: n*waitPerMember from that statement's start, if it
+// has n members. A slower statement is mostly waiting for a disk, a replica or the network, so the next one runs concurrently.
 const waitPerMember = 400 * time.Microsecond
 
 // errNoResult is what a member gets if its group's statement has panicked, or has not returned in time.
@@ -103,7 +103,7 @@ func (g *grouper[Member, Result]) closeOpenGroup() {
 	g.open = nil
 }
 
-// start waits for the previous statement, and then closes a group to new members.
+// start waits until the previous statement returns, own is full, or the wait expires. It then closes own to new members.
 func (g *grouper[Member, Result]) start(own *group[Member, Result]) {
 	if wait := time.Until(own.previous.waitUntil); wait > 0 {
 		select {
@@ -112,7 +112,7 @@ func (g *grouper[Member, Result]) start(own *group[Member, Result]) {
 		case <-time.After(wait):
 		}
 	}
-	// Other workers have often just got a result from the same statement as this one. Yielding lets them join.
+	// The members of a group get their results together, so other workers are often about to call join too. Yield to let them in.
 	runtime.Gosched()
 
 	g.mu.Lock()

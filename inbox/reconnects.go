@@ -11,8 +11,8 @@ import (
 // together, so the pool would close even more connections.
 
 const (
-	// A pool keeps reconnecting if it closes connections on reconnectLimit occasions within reconnectPeriod. Counting
-	// occasions instead of connections ignores a large pool that shrinks once after a burst.
+	// An occasion is an observation at which MaxIdleClosed has grown. A pool is reported after reconnectLimit occasions within
+	// reconnectPeriod. Counting connections instead would also report a large pool that shrinks once after a burst.
 	reconnectLimit  = 25
 	reconnectPeriod = time.Minute
 )
@@ -39,7 +39,8 @@ func (r *reconnectDetector) observe(stats sql.DBStats, now time.Time) bool {
 		r.closed = stats.MaxIdleClosed
 		r.occasions++
 	}
-	// An idle limit of zero is deliberate: a pool over pgxpool has it, and returns its connections there.
+	// Ignore a pool without idle connections. A *sql.DB that wraps a pgxpool has an idle limit of zero on purpose: closing a
+	// connection only returns it to the pgxpool.
 	keepsIdleConns := stats.Idle > 0
 	if r.reported || !keepsIdleConns || r.occasions < reconnectLimit {
 		return false

@@ -148,7 +148,8 @@ func TestEntryPointsRetryAfterARetryLoop(t *testing.T) {
 	}, testdb.Server)
 }
 
-// The loop's last error no longer looks like a deadlock, so the handler may take it for a problem with the event.
+// After the deadlock, the retry loop gets store.ErrStopped, which does not look like a deadlock. The handler may then
+// ignore the error, skip the event or report a permanent failure. Do must return the deadlock in every case.
 func TestDeadlockIsReportedHoweverALoopGivesUp(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

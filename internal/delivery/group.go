@@ -14,8 +14,8 @@ type Group interface {
 	// IsFree reports that the key has no committed row.
 	IsFree(ctx context.Context) bool
 
-	// Commit reports that it has committed the key, together with the handler's work. Otherwise it has had no effect, unless
-	// its error wraps store.ErrOutcomeUnknown.
+	// Commit stores the key and does the handler's work in one transaction, and reports whether that has committed. If so, the
+	// delivery does not call its handler. If not, Commit has had no effect, unless its error wraps store.ErrOutcomeUnknown.
 	Commit(ctx context.Context, digest []byte) (bool, error)
 }
 
@@ -26,8 +26,9 @@ var WithGroup func(Group) any
 // cancellationWait is the time for the server to release the keys of a cancelled statement.
 const cancellationWait = time.Second
 
-// processInGroup commits the key through d.Group, and falls back to process. If the outcome of the shared commit is unknown,
-// only a new claim or a different digest proves that it had no effect.
+// processInGroup commits the key using d.Group, and falls back to d.process. If the outcome of the shared commit is unknown,
+// it stays unknown unless d.process claims the key, or finds it stored with a different digest. Either proves that the
+// shared commit had no effect.
 func (d *Delivery) processInGroup(ctx context.Context) Result {
 	committed, err := d.Group.Commit(ctx, d.Digest)
 	if committed {
@@ -42,5 +43,5 @@ func (d *Delivery) processInGroup(ctx context.Context) Result {
 	if groupHadNoEffect := d.progress.Claimed || result.Outcome == Mismatch; groupHadNoEffect {
 		return result
 	}
-	return Failure(errors.Join(err, result.Err)) // A stored key may be the delivery's own.
+	return Failure(errors.Join(err, result.Err)) // Do not report a duplicate: the shared commit may have stored the key.
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// Payment is credited by writing an order with its ID.
+// Payment is the application's model in these tests. Crediting a payment inserts an order with the payment's ID.
 type Payment struct {
 	ID     string `gorm:"size:255"`
 	Status string
@@ -109,7 +109,7 @@ func TestStatusRecipeCreditsOnceAlongsideTheOldVersion(t *testing.T) {
 	})
 }
 
-// On SQLite, the handler has the write lock before it reads, so nothing can overtake it.
+// This test omits SQLite, where the handler takes the write lock before it reads, so no other writer can commit first.
 func TestStatusRecipeStopsAHandlerThatWasOvertaken(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -120,7 +120,7 @@ func TestStatusRecipeStopsAHandlerThatWasOvertaken(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-// SQLite runs one handler at a time.
+// This test omits SQLite, which runs one handler at a time.
 func TestStatusRecipeStopsAnotherEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

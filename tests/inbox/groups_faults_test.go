@@ -188,7 +188,8 @@ func TestKeyClaimedDuringACallKeepsItsMessage(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-// The trigger stops the completion between its snapshot and its row lock.
+// The trigger pauses the statement that completes the message, after it has taken its snapshot and before it locks the
+// row. The test updates the row during that pause.
 func TestMessageThatChangesDuringItsCompletionIsExecuted(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
