@@ -15,6 +15,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
@@ -147,13 +148,23 @@ func sessionID(t testing.TB, db *gorm.DB) int {
 	return queryValue[int](t, db, query.of(t))
 }
 
+// processList returns the table that lists the sessions of a MySQL server, or "" for another database. On MySQL 9, the
+// usual table cannot be read while another test's statement has binary data.
+func processList(t testing.TB, db *gorm.DB) string {
+	t.Helper()
+	if !testdb.Of(t).Has(testdb.MySQL) {
+		return ""
+	}
+	return queryValue[string](t, db, mysql.ProcessListQuery)
+}
+
 // killSession terminates a server session, and waits until it is gone.
 func killSession(t testing.TB, admin *gorm.DB, pid uint32) {
 	t.Helper()
 	if testdb.Of(t).Has(testdb.MySQL) {
 		mustExec(t, admin, fmt.Sprint("KILL ", pid))
 		eventually(t, "the session is gone", func() bool {
-			return queryValue[int](t, admin, "SELECT count(*) FROM information_schema.processlist WHERE id = ?", pid) == 0
+			return queryValue[int](t, admin, "SELECT count(*) FROM "+processList(t, admin)+" WHERE id = ?", pid) == 0
 		})
 		return
 	}

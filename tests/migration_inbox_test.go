@@ -224,7 +224,7 @@ func TestInboxRollbackSeesAMessageThatCommitsMeanwhile(t *testing.T) {
 		go func() { done <- tool.down() }()
 		waiters := perDatabase[string]{
 			postgres: "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'",
-			mysql:    "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'",
+			mysql:    "SELECT count(*) FROM " + processList(t, other) + " WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'",
 		}
 		eventually(t, "the rollback waits", func() bool { return queryValue[int](t, other, waiters.of(t)) > 0 })
 		mustExec(t, tx, insertInboxRow)

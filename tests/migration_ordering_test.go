@@ -57,7 +57,7 @@ func TestOrderingMigrationLetsDeliveriesPass(t *testing.T) {
 		go func() { done <- i.library().up() }()
 		waiters := perDatabase[string]{
 			postgres: "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event IN ('relation', 'PgSleep')",
-			mysql:    "SELECT count(*) FROM information_schema.PROCESSLIST WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'",
+			mysql:    "SELECT count(*) FROM " + processList(t, other.db) + " WHERE DB = DATABASE() AND STATE LIKE '%metadata lock'",
 		}
 		eventually(t, "the migration waits", func() bool { return queryValue[int](t, other.db, waiters.of(t)) > 0 })
 		mustExec(t, other.db, insertInboxRow)

@@ -180,17 +180,17 @@ var partialFailures = map[string]struct {
 		orders: 1,
 		handler: func(t *testing.T, db, tx *gorm.DB) error {
 			t.Helper()
+			outside := db.WithContext(idempotency.WithoutScope(t.Context()))
 			begun := perDatabase[string]{
 				postgres: `SELECT EXISTS (SELECT FROM pg_stat_activity
 			WHERE query LIKE '%slow%' AND datname = current_database() AND pid <> pg_backend_pid())`,
-				mysql: `SELECT count(*) > 0 FROM information_schema.processlist
+				mysql: `SELECT count(*) > 0 FROM ` + processList(t, outside) + `
 			WHERE info LIKE '%slow%' AND db = DATABASE() AND id <> CONNECTION_ID()`,
 			}.of(t)
 			ended := make(chan error, 1)
 			go func() {
 				ended <- tx.Table("numbers").Select("repeat('slow', 10000), " + sleepFunction.of(t) + "(0.1)").Find(&[]map[string]any{}).Error
 			}()
-			outside := db.WithContext(idempotency.WithoutScope(t.Context()))
 			// MySQL lists the read only while it runs, so a stalled poll can miss it.
 			eventually(t, "the read begins", func() bool { return len(ended) > 0 || queryValue[bool](t, outside, begun) })
 			return errors.Join(writeOrder(db), <-ended)
@@ -349,7 +349,7 @@ func ignoreStatementDeadline(t *testing.T, db, tx *gorm.DB) error {
 	const blockedWrite = "UPDATE numbers SET n = 0"
 	countBlocked := perDatabase[string]{
 		postgres: "SELECT count(*) FROM pg_stat_activity WHERE query = ? AND datname = current_database() AND wait_event_type = 'Lock'",
-		mysql:    "SELECT count(*) FROM information_schema.processlist WHERE info = ? AND db = DATABASE()",
+		mysql:    "SELECT count(*) FROM " + processList(t, outside) + " WHERE info = ? AND db = DATABASE()",
 	}.of(t)
 	ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
 	go func() {
