@@ -124,7 +124,8 @@ func TestQuickStartWithGeneratedValues(t *testing.T) {
 	q.program = insertBefore(t, q.program, "return idempotency.Respond", `in, _ := inbox.New(db.DB, inbox.Config{})
 		_ = in.Add(tx, inbox.Message{Source: "receipt", ID: rand.Text()})
 	`)
-	q.tests = insertBefore(t, q.tests, "claim.Responds", printed(t, "docs/testing.md", "gormtest.AnyID")+"// instead of ")
+	expectations := printed(t, "docs/testing.md", "gormtest.AnyID") + printed(t, "docs/testing.md", "sqlmock.AnyArg()")
+	q.tests = insertBefore(t, q.tests, "claim.Responds", expectations+"// instead of ")
 	q.runTests()
 }
 
