@@ -233,9 +233,9 @@ Inputs:
   The payload of --body is limited to 256 MiB, from a file or standard input.
   So is the total of the distinct responses that deliver receives.
 
-  deliver needs about ten times the payload's size in memory, so 500 MiB for a
-  payload of 50 MiB. It needs more if the payload has very many top-level
-  fields, or much HTML.
+  deliver needs about six times the payload's size in memory, so 300 MiB for a
+  payload of 50 MiB. It can need much more for Twilio, and for JSON with much
+  HTML or very many top-level fields.
 
   "demo --payloads" accepts 1 MiB per file, and 256 MiB in total.
 

@@ -125,8 +125,8 @@ var webhookMutants = []mutant{
 	{
 		name:  "timestamp-is-not-signed",
 		file:  "internal/tooling/signing/signing.go",
-		old:   `"v0:"+timestamp+":"+payload`,
-		new:   `"v0:"+payload`,
+		old:   `"v0:"+timestamp+":"`,
+		new:   `"v0:"`,
 		pkg:   "cmd/idempotency",
 		tests: []string{"TestDeliverToEachSender"},
 	},
