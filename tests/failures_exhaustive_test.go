@@ -57,7 +57,7 @@ func TestConcurrentFailuresAreAllListed(t *testing.T) {
 			failFromWorkers(t, failures, func(n int) (*gorm.DB, string) { return db, strconv.Itoa(n) })
 			eventually(t, "each failure is listed once, or its write has timed out", func() bool {
 				listed := queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE times = 1")
-				return listed+countTimedOut(logs) >= failures // A write that timed out may still have succeeded.
+				return listed > 0 && listed+countTimedOut(logs) >= failures // A write that timed out may still have succeeded.
 			})
 			awaitFailureRows(t, db, "times <> 1", 0)
 		}

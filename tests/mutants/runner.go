@@ -24,8 +24,8 @@ const workers = 3
 // testTimeout limits each run of go test.
 const testTimeout = 5 * time.Minute
 
-// byTimeout is the killer of a mutant whose tests were still running at the runner's timeout, and had not failed. They
-// may have hung because of the mutant, but a slow machine has the same result.
+// byTimeout is the killer of a mutant whose tests were still running at the runner's timeout, and had reported no
+// failure. They may have hung because of the mutant, but a slow machine has the same result.
 const byTimeout = "the runner's timeout"
 
 // Patterns in the output of go test.
@@ -67,7 +67,7 @@ func (r runner) run(ctx context.Context, mutants []mutant) error {
 	}
 	killed, timedOut := r.killAll(ctx, valid)
 	if len(timedOut) > 0 {
-		fmt.Fprintf(r.out, "killed only by %s of %v, and not by a failed test: %s\n", byTimeout, r.timeout, strings.Join(timedOut, ", "))
+		fmt.Fprintf(r.out, "killed only by %s of %v: %s\n", byTimeout, r.timeout, strings.Join(timedOut, ", "))
 	}
 	if killed < len(mutants) {
 		return fmt.Errorf("only %d of %d mutants were killed", killed, len(mutants))

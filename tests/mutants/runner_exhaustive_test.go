@@ -52,7 +52,7 @@ func TestSummaryNamesTheMutantsThatOnlyTheTimeoutKills(t *testing.T) {
 	if err := (runner{root: repositoryRoot(t), out: &out, timeout: 10 * time.Second}).run(t.Context(), mutants); err != nil {
 		t.Fatal(err)
 	}
-	const want = "killed only by the runner's timeout of 10s, and not by a failed test: hangs\n3 of 3 mutants were killed\n"
+	const want = "killed only by the runner's timeout of 10s: hangs\n3 of 3 mutants were killed\n"
 	if !strings.HasSuffix(out.String(), want) {
 		t.Errorf("got output %q, want it to end with %q", out.String(), want)
 	}
