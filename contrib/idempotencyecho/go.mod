@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyecho
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20270101055921-c503e9e206e6
+	github.com/gorm-idempotency/idempotency v0.0.0-20270101201826-516fa793d3cb
 	github.com/labstack/echo/v5 v5.4.7
 	gorm.io/gorm v1.26.1
 )

@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gin-gonic/gin v1.9.1
-	github.com/gorm-idempotency/idempotency v0.0.0-20270101055921-c503e9e206e6
+	github.com/gorm-idempotency/idempotency v0.0.0-20270101201826-516fa793d3cb
 	gorm.io/gorm v1.26.1
 )
 
