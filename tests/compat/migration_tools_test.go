@@ -31,7 +31,10 @@ import (
 )
 
 // These tests follow the manual's instructions for Atlas and golang-migrate.
-const schemaManual = "../../docs/reference/schema.md"
+const (
+	schemaPage    = "../../docs/reference/schema.md"
+	upgradingPage = "../../UPGRADING.md"
+)
 
 func TestAtlasInspectsNewInstallations(t *testing.T) {
 	t.Parallel()
@@ -82,13 +85,13 @@ func TestAtlasInspectsNumberedMigrationsAfterTheDocumentedStatement(t *testing.T
 			t.Parallel()
 			pool := emptyPostgres(t)
 			runGoose(t, pool, c.files)
-			want := findInManual(t, "`(failed parsing [^`]*)`")
+			want := findInManual(t, schemaPage, "`(failed parsing [^`]*)`")
 			_, err := openAtlas(t, pool).InspectSchema(t.Context(), "public", nil)
 			if err == nil || !strings.Contains(err.Error(), want) {
 				t.Errorf("before the statement: got %v, want %q", err, want)
 			}
 
-			execute(t, pool, findInManual(t, "```sql([^`]*"+c.command+"[^`]*)```"))
+			execute(t, pool, findInManual(t, upgradingPage, "```sql([^`]*"+c.command+"[^`]*)```"))
 			inspect(t, pool)
 			requireNoWarnings(t, pool)
 		})
@@ -114,7 +117,7 @@ func TestAtlasKeepsTheTablesOnlyIfTheDesiredSchemaHasTheScript(t *testing.T) {
 
 func TestAtlasAppliesTheScript(t *testing.T) {
 	t.Parallel()
-	text := findInManual(t, "`(-- atlas:[^`]*)`") + "\n\n" + scriptWithInbox(t, "postgres")
+	text := findInManual(t, schemaPage, "`(-- atlas:[^`]*)`") + "\n\n" + scriptWithInbox(t, "postgres")
 	// Only Atlas's CLI acts on the directive. The executor never begins a transaction.
 	mode := atlasmigrate.NewLocalFile("1_idempotency.sql", []byte(text)).Directive("txmode")
 	if len(mode) != 1 || mode[0] != "none" {
@@ -129,7 +132,7 @@ func TestGolangMigrateAppliesTheScript(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dialect := testdb.Of(t).Name
-		name := findInManual(t, `> (\w+\.up\.sql)`)
+		name := findInManual(t, schemaPage, `> (\w+\.up\.sql)`)
 		source, err := iofs.New(fstest.MapFS{name: {Data: []byte(scriptWithInbox(t, dialect))}}, ".")
 		requireNoError(t, err)
 		pool, driver := openGolangMigrate(t, dialect)
@@ -170,14 +173,14 @@ func emptyPostgres(t *testing.T) *sql.DB {
 	return pool
 }
 
-// findInManual returns the first group of the pattern's first match.
-func findInManual(t *testing.T, pattern string) string {
+// findInManual returns the first group of the pattern's first match in a page of the manual.
+func findInManual(t *testing.T, file, pattern string) string {
 	t.Helper()
-	page, err := os.ReadFile(schemaManual)
+	page, err := os.ReadFile(file)
 	requireNoError(t, err)
 	match := regexp.MustCompile(pattern).FindSubmatch(page)
 	if match == nil {
-		t.Fatalf("%s has no match for %s", schemaManual, pattern)
+		t.Fatalf("%s has no match for %s", file, pattern)
 	}
 	return string(match[1])
 }
