@@ -70,7 +70,7 @@ var recoveryMutants = []mutant{
 		name:  "failure-has-the-start-of-its-call",
 		file:  "report.go",
 		old:   "at := time.Now()",
-		new:   "at := r.began",
+		new:   "at := r.began.In(time.Local)", // In keeps the import of package time in use.
 		pkg:   "tests/triage",
 		tests: []string{"TestFailureHasTheTimeAtWhichItsCallEnded"},
 	},
