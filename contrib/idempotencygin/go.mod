@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gin-gonic/gin v1.9.1
-	github.com/gorm-idempotency/idempotency v0.0.0-20270101215952-93f6192d9df1
+	github.com/gorm-idempotency/idempotency v0.0.0-20270101223452-4147e516fa1e
 	gorm.io/gorm v1.26.1
 )
 
