@@ -309,6 +309,9 @@ func (c *batchCall) Handle(tx store.Tx, events []int) error {
 		}
 		return err
 	})
+	if err == nil {
+		c.reviewFailedWrites(func() string { return c.batch.describeEvents(events) })
+	}
 	return err
 }
 

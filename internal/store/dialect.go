@@ -18,6 +18,9 @@ type Dialect interface { //nolint:interfacebloat // It lists everything that dif
 	// IsTransient, it is false for errors that a statement's data or another service can cause.
 	IsUnavailable(err error) bool
 
+	// ViolationOf returns the kind of constraint that a statement has violated.
+	ViolationOf(err error) Violation
+
 	// ErrorAbortsTx reports whether a failed statement aborts the transaction until it is rolled back to a savepoint.
 	// If not, only the failed statement is rolled back and the transaction continues.
 	ErrorAbortsTx() bool
@@ -51,6 +54,16 @@ type Dialect interface { //nolint:interfacebloat // It lists everything that dif
 	// QuoteIdent quotes an identifier.
 	QuoteIdent(name string) string
 }
+
+// Violation classifies the constraint violations that correct code may provoke on purpose.
+type Violation int
+
+// The violations.
+const (
+	NoViolation     Violation = iota // any other error, including a not-null violation
+	UniqueViolation                  // a primary key or a unique index
+	RuleViolation                    // a check, foreign-key or exclusion constraint
+)
 
 // ErrorClassifier interprets the errors of one kind of database. Every method accepts any error, and is false for nil.
 type ErrorClassifier interface {

@@ -22,7 +22,7 @@ import (
 // Warnings remembers what has been logged. The zero value is ready to use.
 type Warnings struct{ topics sync.Map }
 
-// First reports whether this is the first warning about a topic, which is a fixed text or a line of the program.
+// First reports whether this is the first warning about a topic, which is a fixed text, a constraint or a line of the program.
 func (w *Warnings) First(topic string) bool {
 	_, logged := w.topics.LoadOrStore(topic, true)
 	return !logged

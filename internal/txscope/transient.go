@@ -41,10 +41,15 @@ type failedStatement struct {
 	interruptedRead bool
 }
 
-// recordFailure records a statement's error with this handler and the enclosing ones, if a redelivery may succeed.
+// recordFailure records a statement's error with this handler and the enclosing ones, if a redelivery may succeed. It
+// passes the other errors of writes to the owner.
 func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 	transient := s.Dialect.IsTransient(err)
 	if !transient && !s.Dialect.IsInterrupted(err) {
+		isHandlersWrite := s.Tx != nil && s.Dialect.Syntax().ModifiesRows(statement.Query)
+		if isHandlersWrite && !s.Dialect.IsTxAborted(err) {
+			s.Owner.WriteFailed(statement.Query, err)
+		}
 		return
 	}
 	interruptedRead := !transient && s.Dialect.Syntax().IsRead(statement.Query)

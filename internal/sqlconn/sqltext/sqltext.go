@@ -106,6 +106,8 @@ func WrittenTable(query string) string {
 			first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
 		}
 		if first.is("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY") {
+			for l.accept("IGNORE", "LOW_PRIORITY", "OR", "REPLACE") { // These are modifiers of MySQL and SQLite.
+			}
 			return l.tableName()
 		}
 	}

@@ -138,7 +138,7 @@ func TestWrittenTable(t *testing.T) {
 			"TRUNCATE TABLE ONLY orders, other", "COPY orders (a) FROM STDIN", "/* x */ INSERT INTO orders VALUES (1)",
 			"WITH a AS (DELETE FROM orders RETURNING *) INSERT INTO log TABLE a", "SELECT 1; UPDATE orders SET a = 1",
 			"WITH a AS (SELECT * FROM s FOR UPDATE OF s) UPDATE orders SET a = 1", "EXPLAIN ANALYZE DELETE FROM orders",
-			"BEGIN; DELETE FROM orders", "INSERT INTO orders",
+			"BEGIN; DELETE FROM orders", "INSERT INTO orders", "INSERT IGNORE INTO orders", "INSERT OR REPLACE INTO orders",
 		},
 		"public.orders": {"INSERT INTO public.orders VALUES (1)", `UPDATE "public" . "orders" SET a = 1`},
 		`Or"ders`:       {`DELETE FROM "Or""ders"`},

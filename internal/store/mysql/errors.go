@@ -161,6 +161,26 @@ func (Dialect) IsInterrupted(err error) bool {
 	return hasNumber(err, erDiskFull, erTableFull, erQueryInterrupted, erMariaDBQueryTimeout, erMySQLQueryTimeout)
 }
 
+// ViolationOf implements store.Dialect.
+func (Dialect) ViolationOf(err error) store.Violation {
+	switch {
+	case hasNumber(err, erDuplicateEntry):
+		return store.UniqueViolation
+	case hasNumber(err, ruleViolations...):
+		return store.RuleViolation
+	}
+	return store.NoViolation
+}
+
+var ruleViolations = []errorNumber{
+	1216, // ER_NO_REFERENCED_ROW
+	1217, // ER_ROW_IS_REFERENCED
+	1451, // ER_ROW_IS_REFERENCED_2
+	1452, // ER_NO_REFERENCED_ROW_2
+	3819, // ER_CHECK_CONSTRAINT_VIOLATED on MySQL
+	4025, // ER_CONSTRAINT_FAILED on MariaDB
+}
+
 // The functions from here to wrapError use recognize, so they are only for errors of the library's own statements.
 
 // isLocked reports whether a statement was blocked by another transaction's lock, on a row or on the whole table.

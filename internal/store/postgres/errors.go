@@ -172,6 +172,26 @@ func (Dialect) IsInterrupted(err error) bool {
 	return hasState(err, "57014", "53") // query_canceled, insufficient_resources
 }
 
+// ViolationOf implements store.Dialect.
+func (Dialect) ViolationOf(err error) store.Violation {
+	switch SQLState(err) {
+	case "23505": // unique_violation
+		return store.UniqueViolation
+	case "23001", // restrict_violation
+		"23503", // foreign_key_violation
+		"23P01": // exclusion_violation
+		return store.RuleViolation
+	case "23514": // check_violation
+		if !errtree.Any(err, isMissingPartition) {
+			return store.RuleViolation
+		}
+	}
+	return store.NoViolation
+}
+
+// isMissingPartition recognizes the check_violation of a row for which a table has no partition. It does not unwrap.
+func isMissingPartition(err error) bool { return textField(err, "Routine") == "ExecFindPartition" }
+
 // isConflict reports whether err is a serialization failure or a deadlock, after which the transaction should be
 // retried.
 func isConflict(err error) bool {
