@@ -1,9 +1,12 @@
 package tests
 
 import (
+	"fmt"
+	"maps"
 	"testing"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/schema"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
@@ -23,6 +26,72 @@ func TestKeyModelInQueriesThatListColumns(t *testing.T) {
 			if err := query.Find(&keys).Error; err != nil || len(keys) != 1 || keys[0].ResponseRaw == nil {
 				t.Errorf("%s: got %+v, %v; want one key with its response", name, keys, err)
 			}
+		}
+	})
+}
+
+// openWithCopiedConfig opens and closes a handle that shares the plugins and the cached models of db.
+func openWithCopiedConfig(db *gorm.DB, dialector gorm.Dialector) error {
+	config := *db.Config
+	config.ClauseBuilders = maps.Clone(config.ClauseBuilders) // GORM's own dialectors write to this map.
+	config.DisableAutomaticPing = true
+	other, err := gorm.Open(dialector, &config)
+	if err != nil {
+		return err
+	}
+	pool, err := other.DB()
+	if err != nil {
+		return err
+	}
+	return pool.Close()
+}
+
+func TestHandlesWithACopiedConfigOpenWhileTheModelIsInUse(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, naming := range []schema.NamingStrategy{{}, {NoLowerCase: true}} {
+			dsn := testdb.Of(t).DSN(t)
+			db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{NamingStrategy: naming}})
+			requireNoError(t, viaDo(db, "e", respondJSON("done")))
+			requireNoError(t, runConcurrently(4, func(int) error {
+				for range 10 {
+					if err := openWithCopiedConfig(db, testdb.Of(t).Dialector(dsn)); err != nil {
+						return err
+					}
+					var key idempotency.IdempotencyKey
+					if err := db.Take(&key).Error; err != nil {
+						return err
+					}
+					if key.PayloadDigest == nil || key.ResponseRaw == nil || key.ClaimedAt.IsZero() {
+						return fmt.Errorf("got %+v, want a whole key", key)
+					}
+				}
+				return nil
+			}))
+		}
+	})
+}
+
+func TestPostgreSQLHandleWithACopiedConfigLeavesTheModelAlone(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireProcessed(t, db, "e")
+		requireNoError(t, openWithCopiedConfig(db, openOffline(t).Dialector))
+		requireNoError(t, db.Omit("ResponseRaw").Take(&idempotency.IdempotencyKey{}).Error)
+	})
+}
+
+func TestCopiedConfigWithAnotherTableGetsItsOwnIndexes(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		config := *openDB(t, dbOptions{dsn: dsn}).Config
+		config.Plugins = nil
+		db := openDB(t, dbOptions{dsn: dsn, gorm: config, config: idempotency.Config{Table: "other_keys"}})
+		requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
+		if !db.Migrator().HasIndex("other_keys", "idx_other_keys_expires_at") {
+			t.Error("the index idx_other_keys_expires_at is missing")
 		}
 	})
 }

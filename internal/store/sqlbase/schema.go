@@ -78,6 +78,9 @@ func (c *CheckedPools) Server(pool gorm.ConnPool) (server Server, checked bool) 
 
 // SetColumnTypes replaces the PostgreSQL types in the model of the key table. types has the type of each column by name.
 func SetColumnTypes(model *schema.Schema, types map[string]string) {
+	if hasColumnTypes(model, types) {
+		return
+	}
 	for name, columnType := range types {
 		field := model.FieldsByDBName[name]
 		field.NotNull = field.NotNull || field.PrimaryKey // SQLite allows NULL in a primary key.
@@ -95,4 +98,13 @@ func SetColumnTypes(model *schema.Schema, types map[string]string) {
 	const postgresOnly = "response_body"
 	model.FieldsByDBName[postgresOnly].IgnoreMigration = true
 	model.DBNames = slices.DeleteFunc(model.DBNames, func(name string) bool { return name == postgresOnly })
+}
+
+func hasColumnTypes(model *schema.Schema, types map[string]string) bool {
+	for name, columnType := range types {
+		if model.FieldsByDBName[name].DataType != schema.DataType(columnType) {
+			return false
+		}
+	}
+	return true
 }
