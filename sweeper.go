@@ -373,7 +373,7 @@ func (s *Sweeper) sweepFailures(ctx context.Context) (blocked bool) {
 	runInTx := pauseBetweenWrites(txRunner(s.db, s.store), s.config.Pause)
 	var err error
 	for range failureSweepAttempts {
-		err = failureLog.DeleteObsoleteFailures(ctx, runInTx, s.plugin.config.Retention)
+		err = failureLog.DeleteObsoleteFailures(ctx, runInTx, s.plugin.config.failureRetentions())
 		switch {
 		case err == nil, ctx.Err() != nil, failureLog.IsTableInaccessible(err): // Deliveries report a missing table.
 			return false
@@ -410,6 +410,18 @@ func (c Config) retention(source string) time.Duration {
 		return settings.Retention
 	}
 	return c.Retention
+}
+
+// failureRetentions returns how long failed events are kept. A source can only extend that time, because a short retention of
+// its keys is no reason to hide its failures from operators. The defaults of c must be filled in.
+func (c Config) failureRetentions() store.Retentions {
+	retentions := store.Retentions{"": c.Retention}
+	for name, source := range c.Sources {
+		if source.Retention > c.Retention {
+			retentions[name] = source.Retention
+		}
+	}
+	return retentions
 }
 
 // retentionPolicy returns the policy for stored keys. It takes the Config as the application wrote it, without

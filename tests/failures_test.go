@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -16,6 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
 // declinedError has a Reason that is safe to show, and an error text that is not.
@@ -289,6 +291,37 @@ func TestFailuresAreSwept(t *testing.T) {
 		requireNoError(t, err)
 		awaitFailureRows(t, db, "TRUE", 1)
 		assertListedFailures(t, db, "s 1 1: ")
+	})
+}
+
+func TestFailuresAreKeptForTheRetentionOfTheirSource(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const long = "café's shop?"
+		db := openDB(t, dbOptions{config: idempotency.Config{
+			Retention: 2 * day,
+			Sources: map[string]idempotency.SourceConfig{
+				long:      {Retention: 45 * day},
+				"short":   {Retention: time.Hour},
+				"forever": {Retention: math.MaxInt64},
+			},
+		}})
+		failure := func(source, id string, age time.Duration) testsql.Failure {
+			return testsql.Failure{Source: source, EventID: id, Last: time.Now().Add(-age)}
+		}
+		mustExec(t, db, testsql.InsertFailures(t,
+			failure(long, "kept", 44*day), failure(long, "expired", 46*day),
+			failure("short", "kept", day), failure("short", "expired", 3*day),
+			failure("other", "kept", day), failure("other", "expired", 3*day),
+			failure("forever", "kept", 1000*day),
+		))
+
+		requireSwept(t, newSweeper(t, db, idempotency.SweeperConfig{}), 0)
+		for id, want := range map[string]int{"kept": 4, "expired": 0} {
+			if got := queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys_failures WHERE event_id = ?", id); got != want {
+				t.Errorf("got %d %s failures, want %d", got, id, want)
+			}
+		}
 	})
 }
 

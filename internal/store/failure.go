@@ -11,7 +11,7 @@ type FailureLog interface {
 
 	// DeleteObsoleteFailures deletes the failures that exceed [MaxFailures], have expired or are resolved, in short
 	// transactions. It may skip a row that is being written.
-	DeleteObsoleteFailures(ctx context.Context, runInTx TxRunner, retention time.Duration) error
+	DeleteObsoleteFailures(ctx context.Context, runInTx TxRunner, retentions Retentions) error
 
 	// Reason describes an error of the database server without any text that may quote a payload. It returns "" for
 	// other errors.

@@ -69,8 +69,8 @@ func (t FailureTable) Trim(ctx context.Context, q store.Querier) (int64, error) 
 }
 
 // DeleteObsolete implements store.FailureLog.DeleteObsoleteFailures.
-func (t FailureTable) DeleteObsolete(ctx context.Context, runInTx store.TxRunner, retention time.Duration) error {
-	for _, query := range []string{t.excessQuery(), t.obsoleteQuery(retention)} {
+func (t FailureTable) DeleteObsolete(ctx context.Context, runInTx store.TxRunner, retentions store.Retentions) error {
+	for _, query := range []Query{t.excessQuery(), t.obsoleteQuery(retentions)} {
 		for more := true; more; {
 			var err error
 			more, err = t.deleteBatch(ctx, runInTx, query)
@@ -83,20 +83,23 @@ func (t FailureTable) DeleteObsolete(ctx context.Context, runInTx store.TxRunner
 }
 
 // excessQuery selects the rows beyond store.MaxFailures. It skips the others in the index, without reading them.
-func (t FailureTable) excessQuery() string {
-	return fmt.Sprintf("SELECT %[1]s FROM (SELECT source, event_id FROM %[2]s ORDER BY last_at DESC LIMIT %[3]d OFFSET %[4]d) AS excess\n"+
+func (t FailureTable) excessQuery() Query {
+	query := fmt.Sprintf("SELECT %[1]s FROM (SELECT source, event_id FROM %[2]s ORDER BY last_at DESC LIMIT %[3]d OFFSET %[4]d) AS excess\n"+
 		"JOIN %[2]s f ON f.source = excess.source AND f.event_id = excess.event_id",
 		versionColumns, t.Name, store.FailureBatchSize, store.MaxFailures)
+	return Query{SQL: query}
 }
 
 // obsoleteQuery selects rows that have expired or are resolved.
-func (t FailureTable) obsoleteQuery(retention time.Duration) string {
-	return fmt.Sprintf("SELECT %s FROM %s f WHERE f.last_at < %s OR NOT (%s) LIMIT %d",
-		versionColumns, t.Name, t.Clock(retention), IsUnresolved(t.KeyTable), store.FailureBatchSize)
+func (t FailureTable) obsoleteQuery(retentions store.Retentions) Query {
+	isExpired := bySource(retentions, func(retention time.Duration) string { return "f.last_at < " + t.Clock(retention) })
+	query := fmt.Sprintf("SELECT %s FROM %s f WHERE %s OR NOT (%s) LIMIT %d",
+		versionColumns, t.Name, isExpired.SQL, IsUnresolved(t.KeyTable), store.FailureBatchSize)
+	return Query{SQL: query, Args: isExpired.args}
 }
 
 // deleteBatch deletes the rows that query selects, and reports whether running it again may delete more.
-func (t FailureTable) deleteBatch(ctx context.Context, runInTx store.TxRunner, query string) (more bool, err error) {
+func (t FailureTable) deleteBatch(ctx context.Context, runInTx store.TxRunner, query Query) (more bool, err error) {
 	var found []failureVersion
 	err = runInTx(ctx, store.ReadOnly, func(e store.Executor) (err error) {
 		found, err = findFailures(ctx, e.Conn, query)
@@ -119,8 +122,8 @@ func (t FailureTable) deleteBatch(ctx context.Context, runInTx store.TxRunner, q
 	return len(found) == store.FailureBatchSize && total > 0, nil
 }
 
-func findFailures(ctx context.Context, q store.Querier, query string) ([]failureVersion, error) {
-	rows, err := q.QueryContext(ctx, query)
+func findFailures(ctx context.Context, q store.Querier, query Query) ([]failureVersion, error) {
+	rows, err := q.QueryContext(ctx, query.SQL, query.Args...)
 	if err != nil {
 		return nil, err
 	}

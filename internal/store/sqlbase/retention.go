@@ -62,20 +62,24 @@ func pastRetention(clock Clock, retentions store.Retentions, grace time.Duration
 	if retentions.IsZero() {
 		return Condition{SQL: "TRUE"}
 	}
-	isPast := func(source string) string {
-		if retentions[source] == 0 {
+	return bySource(retentions, func(retention time.Duration) string {
+		if retention == 0 {
 			return "TRUE"
 		}
-		age := max(retentions[source], retentions[source]+grace) // The sum may overflow.
+		age := max(retention, retention+grace) // The sum may overflow.
 		return "claimed_at <= " + clock(age)
-	}
-	past := Condition{SQL: "CASE source"}
+	})
+}
+
+// bySource matches the rows that meet the condition for the retention of their source.
+func bySource(retentions store.Retentions, conditionFor func(retention time.Duration) string) Condition {
+	matches := Condition{SQL: "CASE source"}
 	for _, source := range slices.Sorted(maps.Keys(retentions)) {
-		past.SQL += " WHEN ? THEN " + isPast(source)
-		past.args = append(past.args, source)
+		matches.SQL += " WHEN ? THEN " + conditionFor(retentions[source])
+		matches.args = append(matches.args, source)
 	}
-	past.SQL += " ELSE " + isPast("") + " END"
-	return past
+	matches.SQL += " ELSE " + conditionFor(retentions[""]) + " END"
+	return matches
 }
 
 // RetentionApplies reports whether any expired key is younger than its retention, or any key has a retention and no

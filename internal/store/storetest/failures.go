@@ -124,7 +124,7 @@ func testFailureSweepIgnoresKeysInFlight(f *fixture) {
 	f.writeFailures(failureOf(key, time.Hour, "failed"))
 	f.hold(key)
 
-	err := f.store.Failures().DeleteObsoleteFailures(f.ctx, f.txRunner(f.shortWaitConn()), day)
+	err := f.store.Failures().DeleteObsoleteFailures(f.ctx, f.txRunner(f.shortWaitConn()), store.Retentions{"": day})
 	f.noError("DeleteObsoleteFailures", err)
 	f.wantColumn(failuresTable, "event_id", []string{key.EventID})
 }
@@ -142,13 +142,13 @@ func testFailureSweepKeepsANewMismatch(f *fixture) {
 		return f.txRunner(f.pool)(ctx, access, fn)
 	}
 
-	f.noError("DeleteObsoleteFailures", f.store.Failures().DeleteObsoleteFailures(f.ctx, runInTx, day))
+	f.noError("DeleteObsoleteFailures", f.store.Failures().DeleteObsoleteFailures(f.ctx, runInTx, store.Retentions{"": day}))
 	f.wantColumn(failuresTable, "reason", []string{store.MismatchReason})
 }
 
 func (f *fixture) deleteObsoleteFailures() {
 	f.Helper()
-	f.noError("DeleteObsoleteFailures", f.store.Failures().DeleteObsoleteFailures(f.ctx, f.txRunner(f.pool), day))
+	f.noError("DeleteObsoleteFailures", f.store.Failures().DeleteObsoleteFailures(f.ctx, f.txRunner(f.pool), store.Retentions{"": day}))
 }
 
 func testFailureLogErrors(f *fixture) {
