@@ -286,7 +286,7 @@ var operationsMutants = []mutant{
 	{
 		name:      "invisible-index-counts",
 		file:      "internal/store/mysql/schema.go",
-		old:       " /*!80000 AND IS_VISIBLE = 'YES'*/ /*M! AND IGNORED = 'NO'*/",
+		old:       " /*!80000 AND CAST(IS_VISIBLE AS BINARY) = 'YES'*/ /*M! AND IGNORED = 'NO'*/",
 		new:       "",
 		pkg:       "tests/doctor",
 		tests:     []string{"TestDoctorAndValidateAgree"},

@@ -143,10 +143,11 @@ func indexOnColumns(table store.Table, name string, columns ...string) store.Ind
 }
 
 // indexOn accepts any index whose first row in the catalog meets a condition, unless it is invisible or ignored.
+// The cast is needed because MySQL computes IS_VISIBLE from literals, whose collation can conflict with the connection's.
 func indexOn(table store.Table, name, definition, condition string) store.Index {
 	return store.Index{
 		ExistsQuery: "SELECT 1 FROM information_schema.STATISTICS" + WhereTable(table) + " AND SEQ_IN_INDEX = 1 AND " + condition +
-			" /*!80000 AND IS_VISIBLE = 'YES'*/ /*M! AND IGNORED = 'NO'*/",
+			" /*!80000 AND CAST(IS_VISIBLE AS BINARY) = 'YES'*/ /*M! AND IGNORED = 'NO'*/",
 		Create: "CREATE INDEX " + name + " ON " + sqlbase.QuoteTable(table, Dialect{}.QuoteIdent) + " " + definition,
 	}
 }
