@@ -2,7 +2,7 @@
 // whose connections all lead to that transaction: BEGIN maps to a savepoint, and a failed statement rolls back only
 // itself.
 //
-// Of this module it may import only the packages store, errtree and goroutine, and the packages in internal/sqlconn.
+// Of this module it may import only the packages store, errtree, mocked and goroutine, and the packages in internal/sqlconn.
 //
 // # Concepts
 //
@@ -29,5 +29,6 @@
 //   - goroutine.go tracks which subtransaction a goroutine was started in, and orphans.go the goroutines whose
 //     subtransaction was rolled back.
 //   - supervisor.go reports each statement to its handler, and after_end.go detects the end of a caller's transaction.
+//   - session.go discards a connection that the application has changed, and could not clean up.
 //   - direct.go is the fast path for the handle that began the transaction, which bypasses the driver.
 package sharedtx

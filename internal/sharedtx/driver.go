@@ -177,12 +177,13 @@ func (t *Transaction) targetOf(ctx context.Context, query string, args []any) (s
 
 // run runs query in the connection's open transaction or, if there is none, as a subtransaction of its own. It calls
 // send with the connection lock held, unless it rejects the query or handles it as a savepoint statement.
-func (c *conn) run(ctx context.Context, query string, send func(sub *Subtx, mode access) error) error {
+func (c *conn) run(ctx context.Context, query string, send func(sub *Subtx, mode access) error) (err error) {
 	sub := c.begun
 	if sub == nil {
 		sub = &Subtx{Owner: c.subtx.Owner, t: c.subtx.t, parent: c.subtx, viaOtherHandle: true, isStatement: true}
 	}
 	t := sub.t
+	defer func() { t.recordIfMissed(err) }()
 	if err := t.lock(ctx); err != nil {
 		return err
 	}
@@ -206,6 +207,7 @@ func (c *conn) run(ctx context.Context, query string, send func(sub *Subtx, mode
 	if err := sub.checkAllowed(query, mode); err != nil {
 		return err
 	}
+	t.WatchSession(query)
 	return t.runStatement(ctx, sub, query, mode, func() error { return send(sub, mode) })
 }
 

@@ -32,6 +32,10 @@ type Dialect interface { //nolint:interfacebloat // It lists everything that dif
 	// TxControl reports whether query begins or ends a transaction, and returns the keyword that does.
 	TxControl(query string) (keyword string, found bool)
 
+	// ChangesSession reports whether query may leave something on its connection that a rollback does not remove, and that
+	// a new connection would not have. A wrong match costs at most a connection.
+	ChangesSession(query string) bool
+
 	// IsolationQuery returns the query for the transaction's isolation level, or "" if the database has only one.
 	// MySQL can only report the session's level.
 	IsolationQuery() string

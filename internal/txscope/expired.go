@@ -48,6 +48,7 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 	if subtx == nil {
 		return
 	}
+	subtx.Transaction().RecordMissedStatement()
 	s := OwnerOf(innermost(ctx, subtx))
 	if s == nil {
 		return

@@ -1,6 +1,44 @@
 package sqltext
 
-// sessionUnlockFunctions release locks that belong to a connection rather than to a transaction.
+import "strings"
+
+// ChangesSession reports whether query has a statement whose effect on the connection survives a rollback. On PostgreSQL, that
+// is not true of settings and temporary tables.
+func (s Syntax) ChangesSession(query string) bool {
+	mayLock := mentionsLock(query)
+	mayHaveSeveral := strings.Contains(query, ";")
+	l := s.lexer(query)
+	for first := range l.statements() {
+		first = l.skipSetStatement(first)
+		switch {
+		case first.is("PREPARE"), s == MySQL && first.is("SET", "CREATE", "USE"):
+			return true
+		case mayLock && !l.find(sessionLockFunctions...).endsStatement():
+			return true
+		case !mayHaveSeveral:
+			return false // This saves reading the rest of an ordinary statement.
+		}
+	}
+	return false
+}
+
+// mentionsLock reports whether query contains the part that all sessionLockFunctions share, in any case.
+func mentionsLock(query string) bool {
+	const word = "LOCK"
+	for part := range strings.SplitSeq(query, "_") {
+		if len(part) >= len(word) && equalFoldASCII(part[:len(word)], word) {
+			return true
+		}
+	}
+	return false
+}
+
+// sessionLockFunctions take locks that belong to a connection rather than to a transaction.
+var sessionLockFunctions = []string{
+	"GET_LOCK", "PG_ADVISORY_LOCK", "PG_ADVISORY_LOCK_SHARED", "PG_TRY_ADVISORY_LOCK", "PG_TRY_ADVISORY_LOCK_SHARED",
+}
+
+// sessionUnlockFunctions release those locks.
 var sessionUnlockFunctions = []string{"RELEASE_LOCK", "RELEASE_ALL_LOCKS", "PG_ADVISORY_UNLOCK", "PG_ADVISORY_UNLOCK_ALL"}
 
 // ReleasesSessionLock reports whether query is a SELECT, DO or SET statement that releases a session lock.

@@ -34,6 +34,23 @@ func DiscardOnEnd(tx any) (keep func()) {
 	}
 }
 
+// DiscardOnEndIf makes database/sql close the connection if discard is true when tx ends. Any goroutine may change discard.
+func DiscardOnEndIf(tx any, discard *atomic.Bool) {
+	fields, ok := fieldsOf(tx)
+	if !ok {
+		return
+	}
+	fields.ifOpen(func() {
+		release := *fields.release
+		*fields.release = func(err error) {
+			if discard.Load() {
+				err = driver.ErrBadConn
+			}
+			release(err)
+		}
+	})
+}
+
 // AfterEnd calls fn when tx has committed or rolled back, on the goroutine that ends it. It returns false, and never
 // calls fn, if tx has ended already or cannot be intercepted.
 func AfterEnd(tx any, fn func()) (registered bool) {

@@ -176,6 +176,9 @@ func (Dialect) TxControl(query string) (keyword string, found bool) {
 	return sqltext.EndsTransaction(query)
 }
 
+// ChangesSession implements store.Dialect.
+func (d Dialect) ChangesSession(query string) bool { return d.Syntax().ChangesSession(query) }
+
 // SessionIsolationQuery implements store.Dialect.
 func (Dialect) SessionIsolationQuery() string { return "SHOW default_transaction_isolation" }
 

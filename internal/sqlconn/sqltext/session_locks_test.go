@@ -1,0 +1,37 @@
+package sqltext_test
+
+import (
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+)
+
+func TestChangesSession(t *testing.T) {
+	t.Parallel()
+	for syntax, queries := range map[sqltext.Syntax]map[string]bool{
+		sqltext.Standard: {
+			"select pg_catalog.Pg_Advisory_Lock(1)":                         true,
+			"SET LOCAL lock_timeout = 5; SELECT pg_advisory_lock_shared(1)": true,
+			"WITH j AS (SELECT pg_try_advisory_lock(id) FROM jobs) TABLE j": true,
+			"PREPARE one AS SELECT 1":                                       true,
+			"SELECT pg_advisory_xact_lock(1), 'pg_advisory_lock(1)'":        false,
+			"SET work_mem = '1GB'; CREATE TEMPORARY TABLE t ()":             false,
+			"": false,
+		},
+		sqltext.MySQL: {
+			"/* import */ set @actor = ?":                           true,
+			"/*!40014 SET FOREIGN_KEY_CHECKS=0 */":                  true,
+			"DELETE FROM t; CREATE TEMPORARY TABLE staged (id int)": true,
+			"USE acme":                           true,
+			"DO get_lock('a', 1)":                true,
+			"UPDATE t SET target_lock = '; SET'": false,
+			"SET STATEMENT max_statement_time = 1 FOR SELECT id FROM t": false,
+		},
+	} {
+		for query, want := range queries {
+			if got := syntax.ChangesSession(query); got != want {
+				t.Errorf("%q: got %t, want %t", query, got, want)
+			}
+		}
+	}
+}
