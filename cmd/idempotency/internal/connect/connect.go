@@ -11,8 +11,6 @@ import (
 	"regexp"
 
 	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/stdlib"
-	gormpostgres "gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -68,22 +66,6 @@ func GooseDialect() string {
 		return ""
 	}
 	return dialect
-}
-
-func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {
-	config, err := dsn.Parse(text)
-	if errors.Is(err, dsn.ErrMalformed) { // PostgreSQL is the default, so the DSN may be meant for another database.
-		return nil, nil, fmt.Errorf("%w. For MySQL, use mysql://user:password@host:3306/database or "+
-			"user:password@tcp(host:3306)/database. For SQLite, use sqlite:PATH", err)
-	}
-	if err != nil {
-		return nil, nil, err
-	}
-	if config.RuntimeParams["application_name"] == "" {
-		config.RuntimeParams["application_name"] = "idempotency" // This appears in pg_stat_activity.
-	}
-	pool := stdlib.OpenDB(*config)
-	return pool, gormpostgres.New(gormpostgres.Config{Conn: pool}), nil
 }
 
 // Ping makes the first connection of a pool from [Open]. Its error reports if the server is not the kind that the DSN
