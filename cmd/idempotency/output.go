@@ -10,6 +10,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 	"unicode"
 	"unicode/utf8"
@@ -66,6 +67,23 @@ func printNotesApart(command *cobra.Command, notes ...string) {
 		printNotes(command, "\n"+notes[i])
 		printNotes(command, notes[i+1:]...)
 	}
+}
+
+// longCount is how long a count may run without any output.
+const longCount = 3 * time.Second
+
+// announceLongCount prints one line to stderr, unless stop is called within longCount. Nothing is printed after stop returns.
+func announceLongCount(stderr io.Writer) (stop func()) {
+	printed := make(chan struct{})
+	timer := time.AfterFunc(longCount, func() {
+		defer close(printed)
+		fmt.Fprintln(stderr, "Still counting the keys, which can take minutes on a large table...")
+	})
+	return sync.OnceFunc(func() {
+		if !timer.Stop() {
+			<-printed
+		}
+	})
 }
 
 // confirm asks a yes/no question before a destructive change, and returns an error unless the user agrees. Without a

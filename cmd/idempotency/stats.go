@@ -44,7 +44,9 @@ The figures of a table that cannot be read are "?". For large tables, see
 			if err := checkTable(ctx, db); err != nil {
 				return err
 			}
+			stopNotice := announceLongCount(command.ErrOrStderr()) // Only PostgreSQL can sample the keys.
 			s, err := a.admin.Stats(ctx, store.StatsParams{MaxPages: samplePages, Retention: a.retention})
+			stopNotice()
 			if err != nil {
 				return err
 			}

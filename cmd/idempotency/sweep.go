@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -73,7 +72,7 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 			}
 			if dryRun {
 				defer printNotes(command, notes...)
-				return a.countExpired(out, db)
+				return a.countExpired(command, db)
 			}
 			if !yes {
 				if err := a.confirmBackfill(command, db); err != nil {
@@ -364,7 +363,10 @@ func onlyFor(source string, retentions store.Retentions) store.Retentions {
 }
 
 // countExpired implements sweep --dry-run: it prints how many keys a sweep would delete. It reads the whole table.
-func (a *application) countExpired(out io.Writer, db *gorm.DB) error {
+func (a *application) countExpired(command *cobra.Command, db *gorm.DB) error {
+	out := command.OutOrStdout()
+	stopNotice := announceLongCount(command.ErrOrStderr())
+	defer stopNotice()
 	ctx := db.Statement.Context
 	if err := checkTable(ctx, db); err != nil {
 		return err
@@ -378,6 +380,7 @@ func (a *application) countExpired(out io.Writer, db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
+	stopNotice()
 	if a.json {
 		return printJSON(out, map[string]any{"overdue": expired, "held_back": heldBack, "sources": a.expiredByRetention(counts)})
 	}
@@ -393,19 +396,18 @@ func (a *application) countExpired(out io.Writer, db *gorm.DB) error {
 	return columns.Flush()
 }
 
-// countHeldBack counts the expired keys that the retention flags keep, given how many keys a sweep would delete. If
-// there are any, it reads the whole table.
+// countHeldBack counts the expired keys that the retention flags keep, given how many keys a sweep would delete.
 func (a *application) countHeldBack(ctx context.Context, deletable int64) (int64, error) {
 	flags, err := a.classifyRetentionFlags(ctx)
 	if err != nil || len(flags.used) == 0 {
 		return 0, err
 	}
 	withoutMinimum := store.RetentionPolicy{Fallback: a.retention.Fallback, Minimum: store.Retentions{"": 0}}
-	counts, err := a.admin.CountOverdue(ctx, withoutMinimum)
+	expired, err := a.admin.TotalOverdue(ctx, withoutMinimum)
 	if err != nil {
 		return 0, err
 	}
-	return max(sumOverdue(counts)-deletable, 0), nil // Another sweeper may have deleted keys since the first count.
+	return max(expired-deletable, 0), nil // Another sweeper may have deleted keys since the first count.
 }
 
 func sumOverdue(counts []store.SourceCount) (sum int64) {

@@ -81,8 +81,11 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 	Storage(ctx context.Context) (Storage, error)
 
 	// CountOverdue counts the keys of each source, largest first, and those that a sweep would delete. It reads the
-	// whole table, without a time limit. It returns the same errors as Stats.
+	// whole table, without a time limit. It does not check the schema.
 	CountOverdue(ctx context.Context, retention RetentionPolicy) ([]SourceCount, error)
+
+	// TotalOverdue counts only the keys that a sweep would delete, so it need not read the unexpired ones.
+	TotalOverdue(ctx context.Context, retention RetentionPolicy) (int64, error)
 
 	// HasKeysWithoutExpiry reports whether any key has no expiry time, like those claimed by earlier versions. It has
 	// no time limit, and does not check the schema.

@@ -5,8 +5,9 @@ import (
 	"database/sql"
 	"encoding/json"
 	"fmt"
-	"math"
+	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
@@ -20,11 +21,59 @@ func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats
 
 // CountOverdue implements store.Admin.
 func (a admin) CountOverdue(ctx context.Context, retention store.RetentionPolicy) ([]store.SourceCount, error) {
-	stats, err := a.Stats(ctx, store.StatsParams{MaxPages: math.MaxInt64, Retention: retention})
+	now, err := readClock(ctx, a.pool())
 	if err != nil {
 		return nil, err
 	}
-	return stats.SourceCounts(), nil
+	query := `SELECT source, count(*), count(*) FILTER (WHERE ` + isOverdue(now, retention) + `)
+FROM ` + a.table.Quoted() + ` GROUP BY source ORDER BY count(*) DESC, source`
+	scan := func(rows *sql.Rows) (count store.SourceCount, err error) {
+		err = rows.Scan(&count.Source, &count.Keys, &count.Overdue)
+		return count, err
+	}
+	counts, err := collectRows(ctx, a.pool(), scan, query)
+	if err != nil {
+		return nil, fmt.Errorf("count the keys of each source: %w", err)
+	}
+	return counts, nil
+}
+
+// TotalOverdue implements store.Admin.
+func (a admin) TotalOverdue(ctx context.Context, retention store.RetentionPolicy) (int64, error) {
+	now, err := readClock(ctx, a.pool())
+	if err != nil {
+		return 0, err
+	}
+	var total int64
+	err = forEachRow(ctx, a.pool(), scanInto(&total), `SELECT count(*) FROM `+a.table.Quoted()+` WHERE `+isOverdue(now, retention))
+	return total, statementError("count expired keys", err)
+}
+
+// isOverdue returns the condition that a sweep would delete a key. It compares only with constants, because looking up a
+// retention in JSON for each row takes several times as long as reading the table.
+func isOverdue(now time.Time, retention store.RetentionPolicy) string {
+	return fmt.Sprintf("(expires_at < '%s' OR expires_at IS NULL AND claimed_at < %s) AND claimed_at <= %s",
+		timeText(now, farPast), cutoffOf(now, retention.Fallback), cutoffOf(now, retention.Minimum))
+}
+
+// cutoffOf returns an expression for the claim time before which a key is past the retention of its source.
+func cutoffOf(now time.Time, retentions store.Retentions) string {
+	cutoff := func(source string) string {
+		if retentions[source] == 0 {
+			return "timestamptz 'infinity'"
+		}
+		return "timestamptz '" + timeText(now.Add(-retentions[source]), farPast) + "'"
+	}
+	var cases []string
+	for _, source := range slices.Sorted(maps.Keys(retentions)) {
+		if source != "" {
+			cases = append(cases, "WHEN "+stringLiteral(canonjson.ASCII(source))+"::jsonb #>> '{}' THEN "+cutoff(source))
+		}
+	}
+	if len(cases) == 0 {
+		return cutoff("")
+	}
+	return "CASE source " + strings.Join(cases, " ") + " ELSE " + cutoff("") + " END"
 }
 
 // Storage implements store.Admin.

@@ -25,6 +25,15 @@ func (a Admin) CountOverdue(ctx context.Context, retention store.RetentionPolicy
 	return stats.SourceCounts(), err
 }
 
+// TotalOverdue implements store.Admin.
+func (a Admin) TotalOverdue(ctx context.Context, retention store.RetentionPolicy) (total int64, err error) {
+	counts, err := a.countOverdue(ctx, retention, 0)
+	for _, count := range counts {
+		total += count
+	}
+	return total, err
+}
+
 // StatsOf implements store.Admin.Stats, for a table of the given size.
 //
 // These databases cannot read randomly chosen pages. StatsOf therefore counts the keys exactly, using the indexes, and

@@ -27,6 +27,7 @@ func adminMethodTests() []testCase {
 		{name: "Stats", run: testStats},
 		{name: "Storage", run: testStorage},
 		{name: "CountOverdue", run: testCountOverdue},
+		{name: "TotalOverdue", run: testTotalOverdue},
 		{name: "HasKeysWithoutExpiry", run: testHasKeysWithoutExpiry},
 		{name: "RetentionApplies", run: testRetentionApplies},
 		{name: "SetRetention", run: testSetRetention},

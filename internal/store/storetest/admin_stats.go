@@ -29,6 +29,15 @@ func seededCounts(overdue int64) []store.SourceCount {
 	return []store.SourceCount{{Source: "large", Keys: 4, Overdue: overdue}, {Source: "a small one", Keys: 1}}
 }
 
+func testTotalOverdue(f *fixture) {
+	f.seedCounts()
+	for want, minimum := range map[int64]store.Retentions{3: nil, 1: {"large": 15 * day, `café's \ "shop"`: day}} {
+		total, err := f.admin().TotalOverdue(f.ctx, policy(minimum))
+		f.noError("TotalOverdue", err)
+		wantEqual(f, "TotalOverdue", total, want)
+	}
+}
+
 func testCountOverdue(f *fixture) {
 	f.seedCounts()
 	counts, err := f.admin().CountOverdue(f.ctx, policy(nil))
