@@ -176,10 +176,10 @@ func TestLostSharedReservationCostsNoAttemptOnLibpq(t *testing.T) {
 	}
 }
 
-// The drivers are in the modes that docs/reference/databases.md requires for transaction mode.
+// The drivers are in the modes that work in transaction mode.
 func TestInboxBehindPgBouncer(t *testing.T) {
 	t.Parallel()
-	for _, d := range []pgDriver{pgxExec, libpqBinary} {
+	for _, d := range []pgDriver{pgxCacheDescribe, pgxExec, libpqBinary} {
 		t.Run(d.name, func(t *testing.T) {
 			t.Parallel()
 			direct := inboxDSN(t)

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -18,6 +19,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // pgBouncer is a shell command. Debian installs the program in /usr/sbin, which is not always on PATH.
@@ -169,16 +171,21 @@ func deliverAndLookUp(t *testing.T, db *gorm.DB, event string) error {
 	return idempotency.CheckSchema(t.Context(), db)
 }
 
-// The modes that docs/reference/databases.md recommends for PgBouncer pass the whole suite.
+// The modes that need no named prepared statement pass the whole suite.
 func TestPgBouncerConformance(t *testing.T) {
 	t.Parallel()
-	for _, d := range []pgDriver{pgxExec, pgxSimple, libpqBinary} {
+	for _, d := range []pgDriver{pgxCacheDescribe, pgxExec, pgxSimple, libpqBinary} {
 		cell := d.cell(d.name)
 		cell.Setup = func(t *testing.T, dsn string) string {
 			t.Helper()
 			return startBouncer(t, dsn, "transaction", 4)
 		}
 		runCell(t, cell)
+		if d.name == pgxCacheDescribe.name {
+			cell.Name += ", pipelined"
+			cell.Dialector = func(dsn string) gorm.Dialector { return pipeline.Open(d.dsn(dsn)) }
+			runCell(t, cell)
+		}
 	}
 }
 
@@ -192,7 +199,7 @@ func TestWritePatternsThroughPgBouncer(t *testing.T) {
 	if setting == "" {
 		without = []string{preparedSession}
 	}
-	for _, d := range []pgDriver{pgxExec, libpqBinary} {
+	for _, d := range []pgDriver{pgxCacheDescribe, pgxExec, libpqBinary} {
 		t.Run(d.name, func(t *testing.T) {
 			t.Parallel()
 			dsn := gormtest.DSN(t)
@@ -219,7 +226,8 @@ func TestOverlapShowsALostUpdateWithEachDriver(t *testing.T) {
 			dsn := gormtest.DSN(t)
 			admin := connect(t, dsn)
 			execute(t, admin, "CREATE TABLE counter AS SELECT 0 AS total")
-			if suitsPooler := d.name == pgxExec.name || d.name == pgxSimple.name || d.name == libpqBinary.name; suitsPooler {
+			suitsPooler := slices.Contains([]string{pgxCacheDescribe.name, pgxExec.name, pgxSimple.name, libpqBinary.name}, d.name)
+			if suitsPooler {
 				dsn = startBouncer(t, dsn, "transaction", 4)
 			}
 			db := open(t, d.dialector(dsn), gorm.Config{})
@@ -240,7 +248,7 @@ func TestOverlapShowsALostUpdateWithEachDriver(t *testing.T) {
 // Statement mode does not support transactions. PgBouncer rejects the first BEGIN.
 func TestPgBouncerStatementModeIsRejected(t *testing.T) {
 	t.Parallel()
-	for _, d := range []pgDriver{pgxExec, libpqBinary} {
+	for _, d := range []pgDriver{pgxCacheDescribe, pgxExec, libpqBinary} {
 		direct := gormtest.DSN(t)
 		db := open(t, d.dialector(startBouncer(t, direct, "statement", 2)), gorm.Config{})
 		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
