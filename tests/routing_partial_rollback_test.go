@@ -442,3 +442,30 @@ func TestSavepointsOfOtherHandles(t *testing.T) {
 		requireNoError(t, err)
 	}, testdb.AbortOnError, testdb.GoroutineFallback)
 }
+
+// This is the remedy of docs/reference/transactions.md.
+func TestDeferredConstraintIsCheckedByNameInEachTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		mustExec(t, db, "CREATE TABLE items (parent bigint CONSTRAINT has_order REFERENCES orders DEFERRABLE INITIALLY DEFERRED)")
+		store := func(db *gorm.DB, parent, id int) error {
+			return db.Transaction(func(tx *gorm.DB) error {
+				mustExec(t, tx, "INSERT INTO items VALUES (?)", parent)
+				mustExec(t, tx, "INSERT INTO orders VALUES (?, 'e')", id)
+				if err := tx.Exec("SET CONSTRAINTS has_order IMMEDIATE").Error; err != nil {
+					return err
+				}
+				return tx.Exec("SET CONSTRAINTS has_order DEFERRED").Error
+			})
+		}
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			own := db.WithContext(tx.Statement.Context)
+			requireNoError(t, store(own, 1, 1))
+			requireSQLState(t, store(own, 99, 2), "23503")
+			return store(own, 3, 3)
+		}))
+		requireNoError(t, store(db, 4, 4))
+		assertOrderCount(t, db, "e", 3)
+	}, testdb.PostgreSQL)
+}

@@ -219,5 +219,6 @@ func (Dialect) UnguardedWarning(pool gorm.ConnPool, db *gorm.DB) string {
 	}
 	return "idempotency: on Galera, a prepared SELECT in your own transaction, outside a handler, can hide that the transaction " +
 		"was rolled back; COMMIT then succeeds without the earlier writes, keys and messages; " +
-		"add interpolateParams=true to the DSN, and turn GORM's PrepareStmt off"
+		"add interpolateParams=true to the DSN, and turn GORM's PrepareStmt off; " +
+		"docs/reference/scale-out.md#your-own-transactions-on-galera lists the values that this changes"
 }
