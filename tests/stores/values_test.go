@@ -97,7 +97,9 @@ var allAdvice = []advice{
 }
 
 // marshaler is the usual way to store a struct as JSON.
-type marshaler struct{ A int }
+type marshaler struct { //nolint:recvcheck // database/sql needs Value on the value, and Scan on the pointer.
+	A int `json:"a"`
+}
 
 func (m marshaler) Value() (driver.Value, error) { return json.Marshal(m) }
 func (m *marshaler) Scan(stored any) error       { return json.Unmarshal(fmt.Appendf(nil, "%s", stored), m) }
