@@ -44,6 +44,10 @@ type failedWrites struct {
 
 // WriteFailed implements txscope.Owner.
 func (c *call) WriteFailed(query string, err error) {
+	hadNoRows := errors.Is(err, gorm.ErrEmptySlice) || errors.Is(err, gorm.ErrMissingWhereClause)
+	if hadNoRows { // GORM builds such a statement, but does not send it.
+		return
+	}
 	reason, violation := c.classifyWriteError(err)
 	if violation == store.UniqueViolation { // This is how handlers find out that a row exists.
 		return

@@ -100,6 +100,11 @@ func TestExpectedFailuresAreQuiet(t *testing.T) {
 			db, logs := openWithBudgets(t, gorm.Config{TranslateError: translate})
 			requireNoError(t, viaDo(db, "duplicate row", continueAfter(t, duplicateBudget)))
 			requireNoError(t, viaDo(db, "read", continueAfter(t, invalidQuery)))
+			requireNoError(t, viaDo(db, "nothing to write", func(tx *gorm.DB) error {
+				assertError(t, tx.Create(&[]order{}).Error, gorm.ErrEmptySlice)
+				assertError(t, tx.Delete(&[]order{}).Error, gorm.ErrMissingWhereClause)
+				return nil
+			}))
 			requireNoError(t, viaDo(db, "rejected", func(tx *gorm.DB) error {
 				return errors.Join(continueAfter(t, overdrawnBudget)(tx), idempotency.Respond(tx, http.StatusPaymentRequired, "no funds"))
 			}))
