@@ -128,6 +128,27 @@ func TestConnectionIsDiscardedIfAContextEndsBeforeItsCleanup(t *testing.T) {
 	}, testdb.Server)
 }
 
+// database/sql rejects the cleanup, although that has a live context, before it reaches the shared transaction.
+func TestConnectionIsDiscardedIfAStoresTransactionExpiresBeforeItsCleanup(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{maxConns: 1})
+		assertDiscards(t, db, "after the cancellation", func() {
+			err := viaDo(db, "e", func(tx *gorm.DB) error {
+				ctx, cancel := context.WithCancel(tx.Statement.Context)
+				defer cancel()
+				own := db.WithContext(ctx).Begin().WithContext(context.WithoutCancel(ctx))
+				return sessionChanges.of(t)[0].around(func(*gorm.DB) error {
+					cancel()
+					eventually(t, "the transaction has ended", func() bool { return own.Exec("SELECT 1").Error != nil })
+					return ctx.Err()
+				})(own)
+			})
+			assertError(t, err, context.Canceled)
+		})
+	}, testdb.Server)
+}
+
 func TestConnectionIsDiscardedIfItsHandlerTimesOutBeforeTheCleanup(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -169,5 +169,6 @@ func afterAll(op operation) func(*gorm.DB) {
 	return func(db *gorm.DB) {
 		releaseStatement(db)
 		recordExpiredStatement(db, op)
+		recordUnsentStatement(db)
 	}
 }

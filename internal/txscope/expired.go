@@ -48,7 +48,6 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 	if subtx == nil {
 		return
 	}
-	subtx.Transaction().RecordMissedStatement()
 	s := OwnerOf(innermost(ctx, subtx))
 	if s == nil {
 		return
@@ -57,6 +56,21 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 	cancelledByCaller := s.CallerEnded() && errors.Is(db.Error, context.Canceled)
 	if !isRead(db, op) || beginsTransaction || cancelledByCaller {
 		s.WriteExpired(ctx.Err(), gormconn.Callers())
+	}
+}
+
+// recordUnsentStatement tells a shared transaction about a statement that database/sql has rejected because its context or its
+// nested transaction had ended. It may have been the cleanup of the connection.
+func recordUnsentStatement(db *gorm.DB) {
+	if db.Error == nil || Idle() || db.DryRun {
+		return
+	}
+	contextEnded := db.Statement.Context != nil && db.Statement.Context.Err() != nil
+	if !contextEnded && !errors.Is(db.Error, sql.ErrTxDone) {
+		return
+	}
+	if subtx, _ := findSubtx(db); subtx != nil {
+		subtx.Transaction().RecordMissedStatement()
 	}
 }
 
