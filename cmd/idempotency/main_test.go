@@ -265,7 +265,7 @@ func TestCommandsOnCitus(t *testing.T) {
 }
 
 // A worker would read the coordinator's 02/01/2026 as the first of February.
-func TestListIgnoresDateStyleOnCitus(t *testing.T) {
+func TestCommandsIgnoreDateStyleOnCitus(t *testing.T) {
 	t.Parallel()
 	dsn, err := url.Parse(testdb.Citus(t).DSN(t))
 	if err != nil {
@@ -273,13 +273,15 @@ func TestListIgnoresDateStyleOnCitus(t *testing.T) {
 	}
 	settings := dsn.Query()
 	settings.Set("datestyle", "SQL,DMY")
-	testsql.Exec(t, dsn.String(), keysAround(t, "shop", longAgo, day))
+	testsql.Exec(t, dsn.String(), keysAround(t, "shop", longAgo, day)+expiringKeys(t, "unexpired", 0, 1))
 	dsn.RawQuery = settings.Encode()
 
 	const period = " --since 2026-01-02T03:00:00Z --until 2026-01-02T04:00:00Z"
 	runSteps(t, dsn.String(), []step{
 		{args: "list" + period, want: "evt_20"},
 		{args: "list evt_2" + period, want: "evt_20"},
+		{args: "sweep --dry-run --json", want: `"overdue": 20,`},
+		{args: "sweep --dry-run --json --retention 15d --source shop=5000d", want: `"held_back": 20,`},
 	})
 }
 

@@ -21,11 +21,7 @@ func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats
 
 // CountOverdue implements store.Admin.
 func (a admin) CountOverdue(ctx context.Context, retention store.RetentionPolicy) ([]store.SourceCount, error) {
-	now, err := readClock(ctx, a.pool())
-	if err != nil {
-		return nil, err
-	}
-	query := `SELECT source, count(*), count(*) FILTER (WHERE ` + isOverdue(now, retention) + `)
+	query := `SELECT source, count(*), count(*) FILTER (WHERE ` + isOverdue(retention) + `)
 FROM ` + a.table.Quoted() + ` GROUP BY source ORDER BY count(*) DESC, source`
 	scan := func(rows *sql.Rows) (count store.SourceCount, err error) {
 		err = rows.Scan(&count.Source, &count.Keys, &count.Overdue)
@@ -40,29 +36,26 @@ FROM ` + a.table.Quoted() + ` GROUP BY source ORDER BY count(*) DESC, source`
 
 // TotalOverdue implements store.Admin.
 func (a admin) TotalOverdue(ctx context.Context, retention store.RetentionPolicy) (int64, error) {
-	now, err := readClock(ctx, a.pool())
-	if err != nil {
-		return 0, err
-	}
 	var total int64
-	err = forEachRow(ctx, a.pool(), scanInto(&total), `SELECT count(*) FROM `+a.table.Quoted()+` WHERE `+isOverdue(now, retention))
+	err := forEachRow(ctx, a.pool(), scanInto(&total), `SELECT count(*) FROM `+a.table.Quoted()+` WHERE `+isOverdue(retention))
 	return total, statementError("count expired keys", err)
 }
 
-// isOverdue returns the condition that a sweep would delete a key. It compares only with constants, because looking up a
-// retention in JSON for each row takes several times as long as reading the table.
-func isOverdue(now time.Time, retention store.RetentionPolicy) string {
-	return fmt.Sprintf("(expires_at < '%s' OR expires_at IS NULL AND claimed_at < %s) AND claimed_at <= %s",
-		timeText(now, farPast), cutoffOf(now, retention.Fallback), cutoffOf(now, retention.Minimum))
+// isOverdue returns the condition that a sweep would delete a key. It contains no time as a literal, which Citus would send to
+// its workers in the session's DateStyle.
+func isOverdue(retention store.RetentionPolicy) string {
+	return fmt.Sprintf("(expires_at < now() OR expires_at IS NULL AND claimed_at < %s) AND claimed_at <= %s",
+		cutoffOf(retention.Fallback), cutoffOf(retention.Minimum))
 }
 
-// cutoffOf returns an expression for the claim time before which a key is past the retention of its source.
-func cutoffOf(now time.Time, retentions store.Retentions) string {
+// cutoffOf returns an expression for the claim time before which a key is past the retention of its source. Unlike retentionOf,
+// it reads no JSON for each row.
+func cutoffOf(retentions store.Retentions) string {
 	cutoff := func(source string) string {
 		if retentions[source] == 0 {
 			return "timestamptz 'infinity'"
 		}
-		return "timestamptz '" + timeText(now.Add(-retentions[source]), farPast) + "'"
+		return fmt.Sprintf("now() - interval '1 microsecond' * %d", retentions[source].Microseconds())
 	}
 	var cases []string
 	for _, source := range slices.Sorted(maps.Keys(retentions)) {
