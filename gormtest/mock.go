@@ -75,7 +75,6 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 	if err != nil {
 		t.Fatalf("gormtest: open the mock: %v", err)
 	}
-	mock.mismatches.alwaysCompletes = db.Name() != "postgres"
 	db.Logger = mismatchFilter{Interface: db.Logger}
 	t.Cleanup(func() {
 		t.Helper()

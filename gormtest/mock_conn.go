@@ -8,8 +8,6 @@ import (
 	"errors"
 
 	"github.com/DATA-DOG/go-sqlmock"
-
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // newMockPool returns a mock, and a pool on which its rejections are mismatchErrors.
@@ -120,7 +118,7 @@ func (c *mockConn) check(err error, query string, args []driver.NamedValue) erro
 	for i, arg := range args {
 		values[i] = arg.Value
 	}
-	err = c.mismatches.check(err, describeSQL(store.Table{Name: store.DefaultTable}, query, values))
+	err = c.mismatches.check(err, describeSQL(c.mismatches.tableOf(query), query, values))
 	if c.tx != nil && c.tx.rejection == nil {
 		errors.As(err, &c.tx.rejection)
 	}
