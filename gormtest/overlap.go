@@ -68,17 +68,20 @@ var (
 // ends after two to three seconds, and the application's deadlines must allow for that. Stop background workers, because
 // their polls extend that wait to the timeout of [WithTimeout].
 //
-// The test fails if deliver commits no new key, or if a function panics or exceeds the timeout of [WithTimeout]. The other
-// options do not apply.
+// The test fails if deliver does not reach the commit of a new key, or if a function panics or exceeds the timeout of
+// [WithTimeout]. The other options do not apply. If the commit itself fails, Overlap only returns deliver's error.
 //
 // db must have the plugin, a pool of at least three connections, and a database that no other test is using, such as one
 // from [Open]. Overlap holds the commit with a trigger on the key table, and drops it afterwards. After a failure, it first
-// ends the sessions whose transactions could prevent that.
+// ends the sessions that could prevent that: on PostgreSQL, those whose open transaction has written to the key table, and
+// on MySQL and MariaDB, every session of the database that has an open transaction.
 //
 //   - On PostgreSQL, SET CONSTRAINTS ALL IMMEDIATE in a handler holds the delivery at that statement, so a race with its later
 //     writes is missed.
-//   - On MySQL and MariaDB, Overlap also needs the PROCESS privilege. A call inside another transaction or handler is held as
-//     it returns, so a race with that transaction's later writes is missed.
+//   - On MySQL and MariaDB, connect as root: Overlap needs the PROCESS privilege, and with a binary log also SUPER. On MySQL,
+//     performance_schema must be on and readable, or Overlap can release the commit too early or too late.
+//   - On MySQL and MariaDB, a call inside another transaction or handler is held as it returns, so a race with that
+//     transaction's later writes is missed.
 //   - SQLite is not supported, because its triggers cannot wait.
 func Overlap(t testing.TB, db *gorm.DB, deliver, other func(context.Context) error, opts ...Option) (deliverErr, otherErr error) {
 	t.Helper()

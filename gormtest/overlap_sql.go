@@ -116,11 +116,23 @@ func (d mysqlDialect) gateSQL(keys store.Table) (gateSQL, error) {
 	}, nil
 }
 
-// observeMySQL cannot see whose lock a session waits for. It must be the held transaction's if every other one waits too.
+// observeMySQL asks performance_schema first, because MySQL omits a transaction that has asked only for shared locks from
+// InnoDB's status. That query fails on MariaDB, and for a user who may not read the table.
+func observeMySQL(ctx context.Context, conn *sql.Conn, heldSession int64) (activity, error) {
+	const query = `SELECT COUNT(*) FROM performance_schema.data_lock_waits
+		JOIN performance_schema.threads ON thread_id = blocking_thread_id WHERE processlist_id = %d`
+	var waits int
+	if err := conn.QueryRowContext(ctx, fmt.Sprintf(query, heldSession)).Scan(&waits); err == nil && waits > 0 {
+		return activity{blocked: true}, nil
+	}
+	return observeInnoDB(ctx, conn, heldSession)
+}
+
+// observeInnoDB cannot see whose lock a session waits for. It must be the held transaction's if every other one waits too.
 //
 // A transaction that commits leaves InnoDB's list just before it releases its locks. Its session is then still running a
 // statement, or has finished and ended the wait. A wait therefore counts only if a second look shows no change.
-func observeMySQL(ctx context.Context, conn *sql.Conn, heldSession int64) (activity, error) {
+func observeInnoDB(ctx context.Context, conn *sql.Conn, heldSession int64) (activity, error) {
 	sessions, err := mysqlSessions(ctx, conn)
 	if err != nil {
 		return activity{}, err
