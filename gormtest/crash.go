@@ -2,7 +2,6 @@ package gormtest
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -22,146 +21,183 @@ const maxRequests = 200
 // after the server has executed it, so that the reply is lost. This includes a COMMIT with an unknown outcome. Each
 // crash uses a new event, which is then redelivered. Pings are not interrupted. The test passes if:
 //
-//   - the interrupted delivery returned an error, or its key was committed;
+//   - the interrupted delivery returned an error, or committed a key;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
-//   - some event changes a row or stores a response with Respond, or [WithoutRows] is set;
+//   - the events change a row or store a response with Respond, or [WithoutRows] is set;
 //   - the event changed as many rows as an event without a crash, both inside and outside the handler's transaction.
 //
 // This finds writes that survive a rollback, such as those on another connection. It also finds writes after the
 // commit, which a crash loses because the retry is a replay. If that loss is acceptable, pass the table to
 // [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
 //
-// Seed data for enough events: about twice as many as a delivery makes requests. CrashPoints stops, and passes, at the first
-// event that ends before its crash, as one without its data can. It logs the number of crashes.
+// Give each event its own data, such as an order. CrashPoints uses two events for each request of a delivery, and a few
+// more. If the data runs out, the test fails, and says for how many events to seed. Otherwise it logs the number of crashes.
+//
+// # Limitations
+//
+//   - If a delivery makes two calls, CrashPoints misses an ignored error of one, because that call may be optional.
+//   - A handler's branches share their crashes. To test each of them fully, call CrashPoints once for each kind of event.
+//   - A batch can be split after a crash. If its handler updates one row for all events, pass that table to [WithExempt].
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
-	h := newHarness(t, db, deliver, opts)
-	defer h.close()
-
-	// Event 1 is the baseline for the others, because event 0 may behave differently on empty tables.
-	response, _ := h.deliverNew(0)
-	h.requireReplay(0, response)
-	response, baseline := h.deliverNew(1)
-	h.requireReplay(1, response)
-	h.requireSomeChange(response)
+	c := &crashTest{harness: newHarness(t, db, deliver, opts)}
+	defer c.close()
+	c.deliverBaseline()
 
 	const firstCrashedEvent = 2
-	crashes := 0
-	for request := 1; request <= maxRequests; request++ {
-		for _, timing := range []crashTiming{crashBefore, crashAfter} {
-			plan := &crashPlan{requestsLeft: request, timing: timing}
-			if !h.checkCrash(firstCrashedEvent+crashes, plan, baseline) {
-				t.Logf("gormtest: tested %d crash points; each event was processed exactly once", crashes)
-				return
-			}
-			crashes++
+	for event := firstCrashedEvent; event < firstCrashedEvent+len(crashTimings)*maxRequests; event++ {
+		crashed := c.checkEvent(event)
+		if !crashed && c.coverage.remaining() == 0 {
+			t.Logf("gormtest: tested %d crash points; each event was processed exactly once", len(c.coverage.locations))
+			return
 		}
 	}
 	t.Fatalf("gormtest: a delivery makes more than %d database requests: check for a loop, or test a smaller event", maxRequests)
 }
 
-// checkCrash delivers an event with a crash, redelivers it, and compares its changes with the baseline. It returns
-// false if the delivery ended before the planned request.
-func (h *harness) checkCrash(event int, plan *crashPlan, baseline changeSet) (crashed bool) {
-	h.t.Helper()
-	h.setCrashPlan(plan)
-	quiet := h.db.Session(&gorm.Session{Logger: logger.Discard}) // GORM's errors would bury the test's own output.
-	response, err := h.deliver(quiet, event)
-	h.setCrashPlan(nil)
-	if isFatal(err) {
-		h.t.Fatalf("gormtest: event %d failed when the connection broke %s: %v", event, plan.location, err)
-	}
-	if plan.location == "" {
-		return false
-	}
+// crashTest is one call of [CrashPoints].
+type crashTest struct {
+	*harness
 
-	succeeded := err == nil
-	changes := h.collectChanges()
-	if succeeded && changes.claims() == 0 {
-		h.t.Fatalf("gormtest: event %d was acknowledged but not committed when the connection broke %s\n"+
-			"report success only if Idempotent or Do returns no error", event, plan.location)
-	}
-	retryResponse := h.mustDeliver(event, "retried because the connection broke "+plan.location)
-	if succeeded {
-		h.requireSameResponse(event, response, retryResponse)
-	}
-	changes = append(changes, h.collectChanges()...)
-	h.requireBaselineCounts(event, plan, changes, baseline)
-	h.requireReplay(event, retryResponse)
-	return true
+	// baseline has the changes of event 1, which every crashed event must equal. Event 0 may behave differently on empty tables.
+	baseline changeSet
+
+	coverage crashCoverage
+
+	// neededEvents is the number of events that the test will use, as far as it knows.
+	neededEvents int
 }
 
-// requireBaselineCounts fails the test unless a crashed event has as many changes of each kind as the baseline.
-func (h *harness) requireBaselineCounts(event int, plan *crashPlan, changes, baseline changeSet) {
-	h.t.Helper()
+// deliverBaseline delivers events 0 and 1 without a crash.
+func (c *crashTest) deliverBaseline() {
+	c.t.Helper()
+	response, _ := c.deliverNew(0)
+	c.requireReplay(0, response)
+	earlierRows := c.changedRows
+	earlierResponses := c.countKeys(hasSuccessStatus)
+
+	rehearsal := &crashPlan{choose: func(requestList) crashTiming { return noCrash }}
+	c.setCrashPlan(rehearsal)
+	response = c.mustDeliver(1, "first delivery")
+	c.setCrashPlan(nil)
+	c.coverage = crashCoverage{required: rehearsal.sent, tested: make(map[crashPoint]bool)}
+	c.baseline = c.requireClaim(1, response)
+	c.requireReplay(1, response)
+	c.requireSomeChange(response)
+
+	if c.changedRows > earlierRows || c.allowNoChanges {
+		return
+	}
+	if c.countKeys(hasSuccessStatus) == earlierResponses {
+		c.t.Fatalf("gormtest: event 1 changed no row and stored no successful response, so the crashes would test nothing; response: %s\n"+
+			"give each event its own data, such as an order\n"+
+			"if only the first event is supposed to change rows, use WithoutRows", abbreviate(response))
+	}
+	if earlierRows > 0 {
+		c.t.Logf("gormtest: unlike event 0, event 1 changed no row, so the crashes test only its response: " +
+			"if it should write, give each event its own data")
+	}
+}
+
+// checkEvent delivers an event with a crash at its first untested point, if it has one, and checks the outcome.
+func (c *crashTest) checkEvent(event int) (crashed bool) {
+	c.t.Helper()
+	c.neededEvents = event + c.coverage.remaining() + 1 // The last event shows that no point is left.
+	plan := &crashPlan{choose: c.coverage.chooseUntested}
+	c.setCrashPlan(plan)
+	quiet := c.db.Session(&gorm.Session{Logger: logger.Discard}) // GORM's errors would bury the test's own output.
+	response, err := c.deliver(quiet, event)
+	c.setCrashPlan(nil)
+	if plan.hasCrashed() {
+		c.checkRecovery(event, plan.location, response, err)
+	} else {
+		c.checkWithoutCrash(event, plan.sent, err)
+	}
+	return plan.hasCrashed()
+}
+
+// checkWithoutCrash checks a delivery that has reached no untested point. If points remain, it must have done all of its work.
+func (c *crashTest) checkWithoutCrash(event int, sent requestList, err error) {
+	c.t.Helper()
+	if c.coverage.remaining() == 0 && !isFatal(err) {
+		return
+	}
+	if err != nil {
+		c.t.Fatalf("gormtest: event %d failed without a crash: %v\n%s", event, err, c.seedAdvice(event))
+	}
+	if difference, differs := c.compareWithBaseline(c.collectChanges()); differs {
+		c.t.Fatalf("gormtest: event %d ended before the remaining crash points\n%s as for event 1\n%s", event, difference, c.seedAdvice(event))
+	}
+	c.coverage.requireInstead(sent)
+}
+
+// checkRecovery redelivers an event, and compares its changes with the baseline. response and err are the results of the
+// delivery that crashed.
+func (c *crashTest) checkRecovery(event int, location, response string, err error) {
+	c.t.Helper()
+	if isFatal(err) {
+		c.t.Fatalf("gormtest: event %d failed when the connection broke %s: %v", event, location, err)
+	}
+	succeeded := err == nil
+	changes := c.collectChanges()
+	if succeeded && changes.claims() == 0 {
+		c.t.Fatalf("gormtest: event %d was acknowledged but not committed when the connection broke %s\n"+
+			"report success only if Idempotent or Do returns no error", event, location)
+	}
+
+	retryResponse, err := c.deliver(c.db, event)
+	if err != nil {
+		c.t.Fatalf("gormtest: event %d failed (retried because the connection broke %s): %v\n%s", event, location, err, c.seedAdvice(event))
+	}
+	if succeeded {
+		c.requireSameResponse(event, response, retryResponse)
+	}
+	changes = append(changes, c.collectChanges()...)
+	if difference, differs := c.compareWithBaseline(changes); differs {
+		c.t.Fatalf("gormtest: event %d was retried because the connection broke %s\n%s as without a crash%s\n%s",
+			event, location, difference, c.describeOutsideWrites(changes), c.crashAdvice(event, difference))
+	}
+	c.requireReplay(event, retryResponse)
+}
+
+// countDifference is a number of changes that differs from the baseline.
+type countDifference struct {
+	kind      changeKind
+	got, want int
+}
+
+func (d countDifference) String() string {
+	return fmt.Sprintf("%s: got %d, want %d", d.kind, d.got, d.want)
+}
+
+// compareWithBaseline returns the first difference, in alphabetical order.
+func (c *crashTest) compareWithBaseline(changes changeSet) (difference countDifference, differs bool) {
 	got := changes.counts()
-	want := baseline.counts()
-	kinds := slices.Collect(maps.Keys(slices.Concat(changes, baseline).counts()))
+	want := c.baseline.counts()
+	kinds := slices.Collect(maps.Keys(slices.Concat(changes, c.baseline).counts()))
 	slices.SortFunc(kinds, func(a, b changeKind) int { return cmp.Compare(a.String(), b.String()) })
 	for _, kind := range kinds {
 		if got[kind] != want[kind] {
-			h.t.Fatalf("gormtest: event %d was retried because the connection broke %s\n%s: got %d, want %d as without a crash%s\n%s",
-				event, plan.location, kind, got[kind], want[kind], h.describeOutsideWrites(changes), crashAdvice(kind, got[kind], want[kind]))
+			return countDifference{kind: kind, got: got[kind], want: want[kind]}, true
 		}
 	}
+	return countDifference{}, false
 }
 
-// crashAdvice explains the likely cause of a count that differs from the baseline.
-func crashAdvice(kind changeKind, got, want int) string {
+// crashAdvice explains the likely causes of a difference after a crash.
+func (c *crashTest) crashAdvice(event int, difference countDifference) string {
 	switch {
-	case !kind.outsideClaimTx:
-		return "keep the handler's state in the database, not in memory, and seed enough data for all events, such as stock"
-	case got > want:
+	case !difference.kind.outsideClaimTx:
+		return c.seedAdvice(event) + "\notherwise, keep the handler's state in the database, not in memory"
+	case difference.got > difference.want:
 		return "the write was not rolled back: make it inside the handler, using tx or GORM with the handler's context"
 	default:
 		return "a write after the commit is lost in a crash, because the retry is a replay: " +
-			"move it into the handler, or pass its table to WithExempt"
+			"move it into the handler, or pass its table to WithExempt\n" + c.seedAdvice(event)
 	}
 }
 
-// errBroken is the error of the request that is interrupted.
-var errBroken = errors.New("gormtest: simulated connection failure")
-
-// crashTiming is when a connection breaks, relative to a request.
-type crashTiming string
-
-const (
-	noCrash     crashTiming = ""
-	crashBefore crashTiming = "before" // The server does not receive the request.
-	crashAfter  crashTiming = "after"  // The server executes the request, and its reply is lost.
-)
-
-// crashPlan is a plan to break a connection once.
-type crashPlan struct {
-	// requestsLeft counts down with each request. The one that takes it to zero crashes.
-	requestsLeft int
-
-	timing crashTiming
-
-	// location describes the request that crashed. It is "" until then.
-	location string
-}
-
-func (r *Recorder) setCrashPlan(plan *crashPlan) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.crashPlan = plan
-}
-
-// countRequest counts the most recently recorded statement towards the planned crash. It returns when the connection
-// must break, or noCrash.
-func (r *Recorder) countRequest() crashTiming {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	plan := r.crashPlan
-	if plan == nil {
-		return noCrash
-	}
-	plan.requestsLeft--
-	if plan.requestsLeft != 0 {
-		return noCrash
-	}
-	last := r.statements[len(r.statements)-1]
-	plan.location = fmt.Sprintf("%s %s (%s)", plan.timing, abbreviate(last.Text), last.Caller)
-	return plan.timing
+// seedAdvice is for an event that may have lacked its data, which only the application can know.
+func (c *crashTest) seedAdvice(event int) string {
+	return fmt.Sprintf("if event %d lacks its data, such as an order or stock, seed data for at least %d events", event, c.neededEvents)
 }

@@ -429,7 +429,7 @@ func TestToolsDetectABypassedHandle(t *testing.T) {
 	t.Parallel()
 	for _, tool := range tools {
 		db := openShop(t)
-		requireFailure(t, "event 0 was processed on a different", func(test *fakeTest) {
+		requireFailure(t, "event 0 was processed on a different.*docs/testing.md#a-global-handle", func(test *fakeTest) {
 			tool(test, db, func(ctx context.Context, _ *gorm.DB, event int) (any, error) { return deliver(ctx, db, event) })
 		})
 	}

@@ -26,8 +26,8 @@ type harness struct {
 	codeUnderTest Deliver
 	journal       journal
 
-	// sawRowChange is set once any event has changed a row, even in an exempt table.
-	sawRowChange bool
+	// changedRows counts the rows that all events have changed, even in exempt tables.
+	changedRows int
 }
 
 func newHarness(t testing.TB, db *gorm.DB, codeUnderTest Deliver, opts []Option) *harness {
@@ -95,22 +95,29 @@ func (h *harness) mustDeliver(event int, description string) (response string) {
 	return response
 }
 
-// deliverNew delivers an event for the first time, and fails the test unless it claims a key through the recorder.
+// deliverNew delivers an event for the first time, and fails the test unless it claims a key.
 func (h *harness) deliverNew(event int) (response string, changes changeSet) {
 	h.t.Helper()
 	response = h.mustDeliver(event, "first delivery")
-	changes = h.collectChanges()
+	return response, h.requireClaim(event, response)
+}
+
+// requireClaim returns the changes of a first delivery, and fails the test unless it has claimed a key through the recorder.
+func (h *harness) requireClaim(event int, response string) changeSet {
+	h.t.Helper()
+	changes := h.collectChanges()
 	if changes.claims() == 0 {
 		h.t.Fatalf("gormtest: event %d succeeded but claimed no idempotency key; response: %s%s\n"+
-			"call Idempotent or Do with the event's own ID and return its error; "+
+			"call Idempotent or Do with the event's own ID and return its error; seed the event's data, so that it is not skipped; "+
 			"use a new database for each call of Hammer or CrashPoints", event, abbreviate(response), h.describeOutsideWrites(changes))
 	}
 	claimRecorded := slices.ContainsFunc(h.Statements(), func(s Statement) bool { return h.isClaim(s.Text) })
 	if !claimRecorded {
 		h.t.Fatalf("gormtest: event %d was processed on a different *gorm.DB\n"+
-			"pass the db argument of your Deliver function to the code under test", event)
+			"pass the db argument of your Deliver function to the code under test\n"+
+			"if that code uses a global handle, see docs/testing.md#a-global-handle", event)
 	}
-	return response, changes
+	return changes
 }
 
 // requireReplay redelivers a processed event, and fails the test unless it changes nothing and gets the same response.
@@ -139,21 +146,28 @@ func (h *harness) requireSameResponse(event int, first, second string) {
 // below 400. sampleResponse is shown in the failure message.
 func (h *harness) requireSomeChange(sampleResponse string) {
 	h.t.Helper()
-	if h.sawRowChange || h.allowNoChanges {
+	if h.changedRows > 0 || h.allowNoChanges {
 		return
 	}
-	ctx, cancel := setupContext()
-	defer cancel()
-	query := "SELECT EXISTS (SELECT 1 FROM " + h.keyTable + " WHERE response_status < 400 AND response_raw IS NOT NULL)"
-	var responseStored bool
-	if err := h.userPool.QueryRowContext(ctx, query).Scan(&responseStored); err != nil {
-		h.t.Fatalf("gormtest: check for stored responses: %v", err)
-	}
-	if !responseStored {
+	if h.countKeys(hasSuccessStatus+" AND response_raw IS NOT NULL") == 0 {
 		h.t.Fatalf("gormtest: no event changed a row; response: %s\n"+
 			"check the event type, the request path and the test data\n"+
 			"if the handler is not supposed to change rows, use WithoutRows", abbreviate(sampleResponse))
 	}
+}
+
+// hasSuccessStatus is the SQL condition for a key whose handler has responded with a status below 400.
+const hasSuccessStatus = "response_status < 400"
+
+// countKeys returns the number of committed keys that meet an SQL condition.
+func (h *harness) countKeys(condition string) (count int) {
+	h.t.Helper()
+	ctx, cancel := setupContext()
+	defer cancel()
+	if err := h.userPool.QueryRowContext(ctx, "SELECT COUNT(*) FROM "+h.keyTable+" WHERE "+condition).Scan(&count); err != nil {
+		h.t.Fatalf("gormtest: check for stored responses: %v", err)
+	}
+	return count
 }
 
 // collectChanges waits for the code under test to finish, and returns what it has committed since the previous call,
@@ -167,9 +181,7 @@ func (h *harness) collectChanges() changeSet {
 	if err != nil {
 		h.t.Fatalf("gormtest: read the changed rows: %v", err)
 	}
-	if len(changes) > changes.claims() {
-		h.sawRowChange = true
-	}
+	h.changedRows += len(changes) - changes.claims()
 	return slices.DeleteFunc(changes, func(c change) bool { return h.isExempt(c.table) })
 }
 

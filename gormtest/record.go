@@ -51,7 +51,7 @@ type Recorder struct {
 	// heldKeys maps a connection to the key that its open transaction has claimed.
 	heldKeys map[uint32]string
 
-	// crashPlan is nil unless [CrashPoints] is making a delivery that it will interrupt.
+	// crashPlan is nil unless [CrashPoints] is following a delivery.
 	crashPlan *crashPlan
 }
 
@@ -87,12 +87,18 @@ func (s Statement) isHTTPCall() bool { return s.Conn == 0 }
 // Use [WithExempt] for tables and hosts where this is intended.
 //
 // Deliver one event at a time. If deliveries overlap, Record cannot attribute a write outside a handler to one of them.
-// It also cannot detect writes by a database function that a SELECT calls.
+// It also cannot detect writes on another pool, or by a database function that a SELECT calls. If it sees no statement,
+// it logs that, and the test passes.
 func Record(t testing.TB, db *gorm.DB, opts ...Option) *Recorder {
 	t.Helper()
 	r := newRecorder(t, db, opts)
 	t.Cleanup(func() {
+		t.Helper()
 		_ = r.pool.Close()
+		if !r.sawSQL() {
+			t.Logf("gormtest: Record saw no statement, so it has checked nothing: " +
+				"pass the recorder's DB to the code under test, and check that the event reaches its handler")
+		}
 		r.reportSideEffects()
 	})
 	return r

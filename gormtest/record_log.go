@@ -2,6 +2,7 @@ package gormtest
 
 import (
 	"crypto/rand"
+	"slices"
 	"strings"
 	"testing"
 
@@ -73,6 +74,7 @@ func (r *Recorder) open(db *gorm.DB) error {
 // recordSQL logs a statement that is about to be sent on a connection. The driver's spellings of transaction control
 // are normalized.
 func (r *Recorder) recordSQL(conn uint32, text string) {
+	inClaimTx := r.holdsKey(conn)
 	switch {
 	case strings.Contains(text, r.failuresTable): // The library is logging a failed delivery.
 		return
@@ -85,21 +87,25 @@ func (r *Recorder) recordSQL(conn uint32, text string) {
 		text = textRollback
 		r.releaseKey(conn)
 	}
-	r.record(Statement{Text: text, Conn: conn})
+	r.record(Statement{Text: text, Conn: conn, inClaimTx: inClaimTx})
 }
 
-// record fills in the remaining fields of a statement that has Text and Conn, and appends it to the log.
+// record fills in a statement's Caller and Beside, and appends it to the log.
 func (r *Recorder) record(s Statement) {
 	s.Caller = userCaller()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	_, s.inClaimTx = r.heldKeys[s.Conn]
-	if !s.inClaimTx {
+	if _, holdsKey := r.heldKeys[s.Conn]; !holdsKey {
 		for _, key := range r.heldKeys {
 			s.Beside = key
 		}
 	}
 	r.statements = append(r.statements, s)
+}
+
+// sawSQL reports whether the code under test has sent any statement to the database.
+func (r *Recorder) sawSQL() bool {
+	return slices.ContainsFunc(r.Statements(), func(s Statement) bool { return !s.isHTTPCall() })
 }
 
 // isClaim reports whether a statement tries to claim a key. Only the library inserts into idempotency_keys.

@@ -72,7 +72,8 @@ func AgeKeys(t testing.TB, db *gorm.DB, age time.Duration) int64 {
 // the first. Such code deadlocks when the pool is exhausted, and its reads do not see its own transaction's writes.
 //
 // code gets a handle like db, whose context has the timeout of [WithTimeout]. Do not run deliveries concurrently in it:
-// each would be reported as a second connection.
+// each would be reported as a second connection. If code sends no statement on that handle, RequireSingleConn logs that,
+// and the test passes.
 func RequireSingleConn(t testing.TB, db *gorm.DB, code func(db *gorm.DB) error, opts ...Option) {
 	t.Helper()
 	r := newRecorder(t, db, opts)
@@ -88,6 +89,10 @@ func RequireSingleConn(t testing.TB, db *gorm.DB, code func(db *gorm.DB) error, 
 	}
 	if err != nil {
 		t.Fatalf("gormtest: the code under test failed: %v", err)
+	}
+	if !r.sawSQL() {
+		t.Logf("gormtest: RequireSingleConn saw no statement, so it has checked nothing: " +
+			"pass the function's db argument to the code under test, and check that the event reaches its handler")
 	}
 	if s, ok := findSecondConn(r.Statements()); ok {
 		t.Fatalf("gormtest: a second connection was used during a transaction\n\t%s\n\t\tat %s\nuse the transaction's handle",

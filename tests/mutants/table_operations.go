@@ -427,7 +427,7 @@ var testToolMutants = []mutant{
 	{
 		name:  "idle-handler-passes",
 		file:  "gormtest/harness.go",
-		old:   "if h.sawRowChange || h.allowNoChanges {",
+		old:   "if h.changedRows > 0 || h.allowNoChanges {",
 		new:   "if true {",
 		pkg:   "gormtest",
 		tests: []string{"TestToolsFindWrongHandlers"},
