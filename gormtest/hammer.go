@@ -2,6 +2,7 @@ package gormtest
 
 import (
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 
@@ -12,7 +13,7 @@ import (
 //
 //  1. It delivers event 0 twice. The second delivery must change nothing and get the same response.
 //  2. It delivers each event 10 times, in random order and 50 deliveries at a time. Each event must claim its own
-//     idempotency key.
+//     idempotency key, and all of its successful deliveries must get the same response.
 //  3. It delivers each event once more. Nothing may change, and the response must be the one from step 2.
 //
 // Step 2 delays its first commits, normally by 250 ms, so that the handlers of other events read the old rows. This can
@@ -23,7 +24,8 @@ import (
 //
 // db must have the plugin and the application's tables, in a database that only this call uses, such as one from
 // [Open]. Seed the data that all events need, such as stock for 20 orders. To log changed rows, Hammer needs the
-// privileges to create triggers and a schema or table. It drops them afterwards, but keeps the events' rows and keys.
+// privileges to create triggers and a schema or table: on MySQL, whose binary log requires SUPER for that, connect as root.
+// It drops them afterwards, but keeps the events' rows and keys.
 //
 // The test also fails if no event changes a row or stores a response with Respond, unless [WithoutRows] is set. If a
 // table or a response header should change on every delivery, pass it to [WithExempt].
@@ -43,22 +45,26 @@ func Hammer(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) (report 
 
 	responses := h.deliverBurst()
 	for event := range h.events {
-		if _, ok := responses[event]; !ok {
-			responses[event] = h.mustDeliver(event, "retry after the burst of duplicates")
+		if len(responses[event]) == 0 {
+			responses[event] = []string{h.mustDeliver(event, "retry after the burst of duplicates")}
 		}
 	}
-	responses[0] = firstResponse
+	responses[0] = slices.Insert(responses[0], 0, firstResponse)
 	changes := h.collectChanges()
 	h.requireSomeChange(firstResponse)
 	report.Keys = baseline.claims() + changes.claims()
 	if report.Keys < h.events {
-		t.Fatalf("gormtest: different events share an idempotency key (events: %d, keys: %d)\n"+
-			"use an event ID that is unique to each event", h.events, report.Keys)
+		t.Fatalf("gormtest: different events share an idempotency key (events: %d, keys: %d), or some events were skipped\n"+
+			"use an event ID that is unique to each event, and seed the data that each one needs", h.events, report.Keys)
 	}
 	h.requireNoRepeatedOutsideWrites(changes, baseline)
 
 	for event := range h.events {
-		h.requireReplay(event, responses[event])
+		first := responses[event][0]
+		h.requireReplay(event, first)
+		for _, duplicate := range responses[event][1:] {
+			h.requireSameResponse(event, first, duplicate)
+		}
 	}
 	report.Ran = int(h.claimCount.Load())
 	return report
@@ -78,9 +84,8 @@ func (h *harness) requireNoRepeatedOutsideWrites(burst, baseline changeSet) {
 	}
 }
 
-// deliverBurst delivers every event many times, concurrently and in random order. It returns each event's first
-// response.
-func (h *harness) deliverBurst() map[int]string {
+// deliverBurst delivers every event many times, concurrently and in random order. It returns each event's responses.
+func (h *harness) deliverBurst() map[int][]string {
 	h.t.Helper()
 	total := h.events * h.deliveriesPerEvent
 	queue := make(chan int, total)
@@ -92,7 +97,7 @@ func (h *harness) deliverBurst() map[int]string {
 	h.holdFirstCommits()
 	defer h.hold.Store(nil)
 
-	results := &burstResults{responses: make(map[int]string)}
+	results := &burstResults{responses: make(map[int][]string)}
 	var workers sync.WaitGroup
 	for range h.concurrency {
 		workers.Go(func() {
@@ -116,8 +121,8 @@ func (h *harness) deliverBurst() map[int]string {
 type burstResults struct {
 	mu sync.Mutex
 
-	// responses has the first response of each event.
-	responses map[int]string
+	// responses has the responses of each event, in order.
+	responses map[int][]string
 
 	// fatalErr is the latest [fatalError], which ends the burst.
 	fatalErr error
@@ -129,11 +134,8 @@ func (b *burstResults) add(event int, response string, err error) {
 	if isFatal(err) {
 		b.fatalErr = err
 	}
-	if err != nil {
-		return
-	}
-	if _, ok := b.responses[event]; !ok {
-		b.responses[event] = response
+	if err == nil {
+		b.responses[event] = append(b.responses[event], response)
 	}
 }
 
