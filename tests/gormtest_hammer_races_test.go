@@ -104,3 +104,28 @@ func TestHammerRetriesAStatementThatTimesOut(t *testing.T) {
 		}
 	})
 }
+
+// A waiting handler runs the queued jobs of other handlers, each with its own context.
+func TestHammerAcceptsHandlersThatRunEachOthersJobs(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		jobs := make(chan func())
+		runHammer(t, openDB(t, dbOptions{}), func(_ context.Context, db *gorm.DB, event int) (any, error) {
+			return idempotency.Do(db, "s", fmt.Sprint(event), nil, func(tx *gorm.DB) error {
+				done := make(chan error, 1)
+				ownJob := func() { done <- db.WithContext(tx.Statement.Context).Create(&order{Event: "job"}).Error }
+				switch event {
+				case 0:
+					ownJob()
+				case 1:
+					jobs <- ownJob
+				case 2:
+					otherJob := <-jobs
+					otherJob()
+					ownJob()
+				}
+				return <-done
+			})
+		}).assertPassed(t)
+	}, testdb.RowLocks)
+}

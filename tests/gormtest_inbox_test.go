@@ -3,9 +3,7 @@ package tests
 import (
 	"context"
 	"fmt"
-	"runtime"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -17,22 +15,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// toolFailures is a test that collects the failures that a tool of gormtest reports.
-type toolFailures struct {
-	testing.TB
-
-	text     string
-	cleanups []func()
-}
-
-func (f *toolFailures) Cleanup(cleanup func())            { f.cleanups = append(f.cleanups, cleanup) }
-func (f *toolFailures) Errorf(format string, args ...any) { f.text += fmt.Sprintf(format, args...) }
-
-func (f *toolFailures) Fatalf(format string, args ...any) {
-	f.Errorf(format, args...)
-	runtime.Goexit()
-}
-
 // assertToolReports runs a tool on a new database with an inbox. want has parts of its failure, or none if it must pass.
 func assertToolReports(t *testing.T, tool func(testing.TB, *gorm.DB, *inbox.Inbox), want ...string) {
 	t.Helper()
@@ -42,13 +24,7 @@ func assertToolReports(t *testing.T, tool func(testing.TB, *gorm.DB, *inbox.Inbo
 	requireNoError(t, err)
 	in.Handle("mail", func(*gorm.DB, inbox.Message) error { return nil })
 
-	failures := &toolFailures{TB: t}
-	var running sync.WaitGroup
-	running.Go(func() { tool(failures, db, in) })
-	running.Wait()
-	for _, cleanup := range failures.cleanups {
-		cleanup()
-	}
+	failures := runTool(t, func(t testing.TB) { tool(t, db, in) })
 	if len(want) == 0 && failures.text != "" {
 		t.Errorf("got failure %q, want none", failures.text)
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
-	"regexp"
 	"runtime"
 	"strings"
 	"testing"
@@ -16,14 +15,6 @@ import (
 )
 
 func doNothing(context.Context) error { return nil }
-
-// assertFailure checks that Overlap failed the test with a message that matches want.
-func (o *overlapOutcome) assertFailure(t *testing.T, want string) {
-	t.Helper()
-	if !regexp.MustCompile("(?s)" + want).MatchString(o.text) {
-		t.Errorf("got failure %q, want %q", o.text, want)
-	}
-}
 
 // requireNoGate checks that Overlap has left no trigger and no lock, and that it can be called again.
 func requireNoGate(t *testing.T, db *gorm.DB) {
@@ -73,6 +64,18 @@ func TestOverlapFailsWithTheCause(t *testing.T) {
 			})
 		}
 	}, testdb.RowLocks)
+}
+
+func TestOverlapCleansUpAfterAForgottenCommit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		tx := db.Begin()
+		defer tx.Rollback()
+		forgets := func(context.Context) error { return viaDo(tx, "1", atomicAdd) }
+		runOverlap(t, db, forgets, doNothing).assertFailure(t, "deliver did not reach the commit of a new key: it returned nil")
+		requireNoGate(t, db)
+	}, testdb.PostgreSQL)
 }
 
 // The delivery's own deadline can end it at the gate. The test would then check rows that never overlapped.
@@ -133,5 +136,10 @@ func TestOverlapNamesTheMissingPrivilege(t *testing.T) {
 		db := openDB(t, dbOptions{dsn: strings.Replace(dsn, "root", user, 1)})
 		runOverlap(t, db, nil, nil).assertFailure(t, "needs the PROCESS privilege")
 		requireNoGate(t, admin)
+
+		// This user may not read performance_schema.
+		mustExec(t, admin, "GRANT PROCESS, SUPER ON *.* TO '"+user+"'@localhost")
+		db = openDB(t, dbOptions{dsn: strings.Replace(dsn, "root", user, 1)})
+		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEndpoint(db, atomicAdd)).requireEvidence(t)
 	}, testdb.MySQL)
 }

@@ -27,22 +27,19 @@ type overlapFunc = func(context.Context) error
 
 // overlapOutcome is what a call of gormtest.Overlap has returned and reported.
 type overlapOutcome struct {
-	toolFailures
+	*toolOutcome
 
-	log                  string
 	deliverErr, otherErr error
 }
-
-func (o *overlapOutcome) Logf(format string, args ...any) { o.log += fmt.Sprintf(format, args...) }
 
 // runOverlap calls gormtest.Overlap, and collects its failure instead of reporting it.
 func runOverlap(t *testing.T, db *gorm.DB, deliver, other overlapFunc, opts ...gormtest.Option) *overlapOutcome {
 	t.Helper()
-	outcome := &overlapOutcome{toolFailures: toolFailures{TB: t}}
+	outcome := &overlapOutcome{}
 	opts = append([]gormtest.Option{gormtest.WithTimeout(longTimeout)}, opts...)
-	var running sync.WaitGroup
-	running.Go(func() { outcome.deliverErr, outcome.otherErr = gormtest.Overlap(outcome, db, deliver, other, opts...) })
-	running.Wait()
+	outcome.toolOutcome = runTool(t, func(t testing.TB) {
+		outcome.deliverErr, outcome.otherErr = gormtest.Overlap(t, db, deliver, other, opts...)
+	})
 	return outcome
 }
 
@@ -291,6 +288,25 @@ func TestOverlapSeesAWaitForATableLock(t *testing.T) {
 		db := openWallets(t, dbOptions{})
 		alter := func(db *gorm.DB) error { return db.Exec("ALTER TABLE wallets ADD note text").Error }
 		runOverlap(t, db, asEvent(db, "first", atomicAdd), asEndpoint(db, alter)).requireEvidence(t)
+	}, testdb.RowLocks)
+}
+
+// MySQL omits a transaction that has asked only for shared locks from InnoDB's status.
+func TestOverlapSeesAWaitForASharedLock(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		mustExec(t, db, "CREATE TABLE cards (wallet_id bigint, FOREIGN KEY (wallet_id) REFERENCES wallets (id))")
+		shareLock := perDatabase[string]{postgres: "FOR SHARE", mysql: "LOCK IN SHARE MODE"}
+		for name, statement := range map[string]string{
+			"locking read": "SELECT balance FROM wallets WHERE id = 1 " + shareLock.of(t),
+			"foreign key":  "INSERT INTO cards VALUES (1)",
+		} {
+			waits := func(db *gorm.DB) error {
+				return db.Transaction(func(tx *gorm.DB) error { return tx.Exec(statement).Error })
+			}
+			runOverlap(t, db, asEvent(db, name, creditForUpdate), asEndpoint(db, waits)).requireEvidence(t)
+		}
 	}, testdb.RowLocks)
 }
 

@@ -1,0 +1,244 @@
+//go:build exhaustive
+
+package tests
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// shopDelivery is one delivery, and what its application can use.
+type shopDelivery struct {
+	id string
+
+	// db is the tool's handle. secondPool has no plugin.
+	db, secondPool *gorm.DB
+
+	// worker runs a job on a goroutine that no handler has started.
+	worker func(job func() error) error
+
+	// sendMail makes an HTTP call if the tool has a transport.
+	sendMail func() error
+}
+
+// handle credits a wallet in the event's handler, after calling first.
+func (d shopDelivery) handle(first func(tx *gorm.DB) error) (any, error) {
+	return idempotency.Do(d.db, "s", d.id, nil, func(tx *gorm.DB) error {
+		if err := first(tx); err != nil {
+			return err
+		}
+		return atomicAdd(tx)
+	})
+}
+
+// shopCode is the code under test.
+type shopCode func(shopDelivery) (response any, err error)
+
+func shopHandler(handler func(d shopDelivery, tx *gorm.DB) error) shopCode {
+	return func(d shopDelivery) (any, error) {
+		return d.handle(func(tx *gorm.DB) error { return handler(d, tx) })
+	}
+}
+
+func insertsOnTx(d shopDelivery) (any, error) { return d.handle(insertAnOrder) }
+
+// shopTools run a tool on an application, whose database is d.db.
+var shopTools = map[string]func(t testing.TB, d shopDelivery, code shopCode){
+	"Hammer": func(t testing.TB, d shopDelivery, code shopCode) {
+		gormtest.Hammer(t, d.db, code.deliverWith(d), gormtest.WithEvents(2), gormtest.WithTimeout(longTimeout))
+	},
+	"CrashPoints": func(t testing.TB, d shopDelivery, code shopCode) {
+		gormtest.CrashPoints(t, d.db, code.deliverWith(d), gormtest.WithTimeout(longTimeout))
+	},
+	"Record": func(t testing.TB, d shopDelivery, code shopCode) {
+		recorder := gormtest.Record(t, d.db)
+		d.sendMail = func() error { return callThrough(recorder) }
+		_, err := code.deliverWith(d)(t.Context(), recorder.DB(), 0)
+		requireNoError(t, err)
+	},
+	"RequireSingleConn": func(t testing.TB, d shopDelivery, code shopCode) {
+		gormtest.RequireSingleConn(t, d.db, func(db *gorm.DB) error {
+			_, err := code.deliverWith(d)(t.Context(), db, 0)
+			return err
+		}, gormtest.WithTimeout(longTimeout))
+	},
+}
+
+func (code shopCode) deliverWith(application shopDelivery) gormtest.Deliver {
+	return func(_ context.Context, db *gorm.DB, event int) (any, error) {
+		d := application
+		d.id = fmt.Sprint(event)
+		d.db = db
+		return code(d)
+	}
+}
+
+// run tests the code with a tool, on a new database.
+func (code shopCode) run(t *testing.T, tool string) *toolOutcome {
+	t.Helper()
+	dsn := testdb.Of(t).DSN(t)
+	db := openWallets(t, dbOptions{dsn: dsn})
+	secondPool, err := gorm.Open(testdb.Of(t).Dialector(dsn), &gorm.Config{Logger: db.Logger})
+	requireNoError(t, err)
+	pool, err := secondPool.DB()
+	requireNoError(t, err)
+	defer pool.Close()
+
+	jobs := make(chan func())
+	defer close(jobs)
+	go func() {
+		for job := range jobs {
+			job()
+		}
+	}()
+	worker := func(job func() error) error {
+		result := make(chan error)
+		jobs <- func() { result <- job() }
+		return <-result
+	}
+	application := shopDelivery{db: db, secondPool: secondPool, worker: worker}
+	return runTool(t, func(t testing.TB) { shopTools[tool](t, application, code) })
+}
+
+// plantedBug is a row of "Which test finds which bug" in docs/testing.md.
+type plantedBug struct {
+	wrong, correct shopCode
+
+	// foundBy has a pattern for the failure of each tool that finds the bug.
+	foundBy  map[string]string
+	missedBy []string
+}
+
+func checkPlantedBugs(t *testing.T, bugs map[string]plantedBug) {
+	t.Helper()
+	for name, bug := range bugs {
+		for tool, want := range bug.foundBy {
+			t.Run(name+"/"+tool, func(t *testing.T) {
+				bug.wrong.run(t, tool).assertFailure(t, want)
+				bug.correct.run(t, tool).assertPassed(t)
+			})
+		}
+		for _, tool := range bug.missedBy {
+			t.Run(name+"/"+tool, func(t *testing.T) { bug.wrong.run(t, tool).assertPassed(t) })
+		}
+	}
+}
+
+func TestWhichToolFindsWhichBug(t *testing.T) {
+	t.Parallel()
+	bugs := map[string]plantedBug{
+		"write outside the call": {
+			wrong: func(d shopDelivery) (any, error) {
+				response, err := d.handle(noopHandler)
+				return response, errors.Join(err, insertAnOrder(d.db))
+			},
+			correct: insertsOnTx,
+			foundBy: map[string]string{"Hammer": "changed the database", "CrashPoints": "changed the database"},
+		},
+		"response that differs": {
+			wrong: func(d shopDelivery) (any, error) {
+				_, err := d.handle(noopHandler)
+				return rand.Text(), err
+			},
+			correct: shopHandler(func(_ shopDelivery, tx *gorm.DB) error { return idempotency.Respond(tx, 200, rand.Text()) }),
+			foundBy: map[string]string{"Hammer": "different response", "CrashPoints": "different response"},
+		},
+		"event ID that differs": {
+			wrong: func(d shopDelivery) (any, error) {
+				d.id = rand.Text()
+				return insertsOnTx(d)
+			},
+			correct: insertsOnTx,
+			foundBy: map[string]string{"Hammer": "same source and event ID", "CrashPoints": "same source and event ID"},
+		},
+		"write after the commit": {
+			wrong: shopHandler(func(d shopDelivery, tx *gorm.DB) error {
+				return idempotency.OnCommit(tx.Statement.Context, func(ctx context.Context) { _ = insertAnOrder(d.db.WithContext(ctx)) })
+			}),
+			correct: insertsOnTx,
+			foundBy: map[string]string{"CrashPoints": lostWriteFailure},
+		},
+		"ignored error of the call": {
+			wrong: func(d shopDelivery) (any, error) {
+				_, _ = insertsOnTx(d)
+				return "thanks", nil
+			},
+			correct: insertsOnTx,
+			foundBy: map[string]string{"CrashPoints": "acknowledged but not committed"},
+		},
+		"HTTP call": {
+			wrong: shopHandler(func(d shopDelivery, _ *gorm.DB) error { return d.sendMail() }),
+			correct: shopHandler(func(d shopDelivery, tx *gorm.DB) error {
+				return idempotency.OnCommit(tx.Statement.Context, func(context.Context) { _ = d.sendMail() })
+			}),
+			foundBy: map[string]string{"Record": "GET http://mail.example/send"},
+		},
+		"second connection": {
+			wrong: shopHandler(func(d shopDelivery, tx *gorm.DB) error {
+				return readWallet(d.db.WithContext(idempotency.WithoutScope(tx.Statement.Context)))
+			}),
+			correct: shopHandler(func(_ shopDelivery, tx *gorm.DB) error { return readWallet(tx) }),
+			foundBy: map[string]string{"RequireSingleConn": "a second connection was used"},
+		},
+		"write to a file": {
+			wrong: shopHandler(func(d shopDelivery, _ *gorm.DB) error {
+				return os.WriteFile(filepath.Join(t.TempDir(), d.id), nil, 0o600)
+			}),
+			missedBy: slices.Collect(maps.Keys(shopTools)),
+		},
+	}
+	testdb.Each(t, func(t *testing.T) { checkPlantedBugs(t, bugs) })
+}
+
+// On SQLite, these writes wait for the handler, so the first delivery of any test fails.
+func TestWhichToolFindsAWriteOnAnotherConnection(t *testing.T) {
+	t.Parallel()
+	const insert = "INSERT INTO orders (event) VALUES ('any')"
+	const survives = "was not rolled back"
+	const sideEffect = "side effect outside the transaction"
+	bugs := map[string]plantedBug{
+		"second pool": {
+			wrong: shopHandler(func(d shopDelivery, tx *gorm.DB) error {
+				return insertAnOrder(d.secondPool.WithContext(tx.Statement.Context))
+			}),
+			correct:  shopHandler(func(d shopDelivery, tx *gorm.DB) error { return insertAnOrder(d.db.WithContext(tx.Statement.Context)) }),
+			foundBy:  map[string]string{"CrashPoints": survives},
+			missedBy: []string{"Record", "RequireSingleConn"},
+		},
+		"write that bypasses GORM": {
+			wrong: shopHandler(func(d shopDelivery, tx *gorm.DB) error {
+				pool, err := d.db.DB()
+				if err != nil {
+					return err
+				}
+				_, err = pool.ExecContext(tx.Statement.Context, insert)
+				return err
+			}),
+			correct: shopHandler(func(_ shopDelivery, tx *gorm.DB) error { return tx.Exec(insert).Error }),
+			foundBy: map[string]string{"CrashPoints": survives, "Record": sideEffect},
+		},
+		"worker without the context": {
+			wrong: shopHandler(func(d shopDelivery, _ *gorm.DB) error {
+				return d.worker(func() error { return insertAnOrder(d.db.WithContext(context.Background())) })
+			}),
+			correct: shopHandler(func(d shopDelivery, tx *gorm.DB) error {
+				return d.worker(func() error { return insertAnOrder(d.db.WithContext(tx.Statement.Context)) })
+			}),
+			foundBy: map[string]string{"CrashPoints": survives, "Record": sideEffect},
+		},
+	}
+	testdb.Each(t, func(t *testing.T) { checkPlantedBugs(t, bugs) }, testdb.RowLocks)
+}

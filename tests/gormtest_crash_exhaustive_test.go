@@ -1,0 +1,178 @@
+//go:build exhaustive
+
+package tests
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+func TestCacheHidesNoRequestFromCrashPoints(t *testing.T) {
+	t.Parallel()
+	inTransaction := func(db *gorm.DB) error { return db.Transaction(readTimes(5)) }
+	ignoresAFailedRead := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		if db.Find(&[]wallet{}).RowsAffected == 0 {
+			return "unknown wallet", nil
+		}
+		return creditsInHandler(ctx, db, event)
+	}
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, afterCachedLookup(16, inTransaction, creditsAfterCommit)).assertFailure(t, "after COMMIT.*"+lostWriteFailure)
+		runCrashPoints(t, afterCachedLookup(16, inTransaction, creditsInHandler)).assertPassed(t)
+
+		runCrashPoints(t, afterCachedLookup(4, readWallet, ignoresAFailedRead)).assertFailure(t, "acknowledged but not committed")
+		runCrashPoints(t, afterCachedLookup(4, readWallet, creditsInHandler)).assertPassed(t)
+	})
+}
+
+func TestCrashPointsFollowsADeliveryThatGrows(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+			if _, err := creditsInHandler(ctx, db, event); err != nil || event < 2 {
+				return "thanks", err
+			}
+			return db.Find(&[]wallet{}).RowsAffected, nil
+		}).assertFailure(t, "got a different response")
+	})
+}
+
+// withOrders returns a delivery that has data for a number of events. The handler of any later event calls missing.
+func withOrders(orders int, missing func(*gorm.DB) error, pay func(tx *gorm.DB, event int) error) gormtest.Deliver {
+	return handling(func(tx *gorm.DB, event int) error {
+		if event >= orders {
+			return missing(tx)
+		}
+		return pay(tx, event)
+	})
+}
+
+func orderNotFound(*gorm.DB) error { return gorm.ErrRecordNotFound }
+
+func TestCrashPointsSaysHowManyEventsToSeed(t *testing.T) {
+	t.Parallel()
+	pay := func(tx *gorm.DB, _ int) error { return errors.Join(readTimes(3)(tx), atomicAdd(tx)) }
+	rejects := func(tx *gorm.DB) error { return idempotency.Respond(tx, 404, "no such order") }
+	applications := map[string]func(orders int) gormtest.Deliver{
+		"error":     func(orders int) gormtest.Deliver { return withOrders(orders, orderNotFound, pay) },
+		"nil":       func(orders int) gormtest.Deliver { return withOrders(orders, noopHandler, pay) },
+		"rejection": func(orders int) gormtest.Deliver { return withOrders(orders, rejects, pay) },
+		"return before the call": func(orders int) gormtest.Deliver {
+			return func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+				if event >= orders {
+					return "ignored", nil
+				}
+				return handling(pay)(ctx, db, event)
+			}
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, seeded := range applications {
+			t.Run(name, func(t *testing.T) {
+				failure := runCrashPoints(t, seeded(12)).text
+				advice := regexp.MustCompile(`seed data for at least (\d+) events`).FindStringSubmatch(failure)
+				if advice == nil || strings.Contains(failure, "ROLLBACK") {
+					t.Fatalf("got failure %q, want one that asks for more data, and does not blame a rollback", failure)
+				}
+				needed, err := strconv.Atoi(advice[1])
+				requireNoError(t, err)
+				runCrashPoints(t, seeded(needed)).assertPassed(t)
+			})
+		}
+	})
+}
+
+// Events 0 and 1 have no crash. Nor has the last one, which may lack its data.
+func TestCrashPointsNeedsOneEventForEachCrash(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, pay := range map[string]func(tx *gorm.DB, event int) error{
+			"one path": func(tx *gorm.DB, _ int) error { return errors.Join(readTimes(5)(tx), atomicAdd(tx)) },
+			"three payment methods": func(tx *gorm.DB, event int) error {
+				switch event % 3 {
+				case 0:
+					return errors.Join(tx.First(&wallet{}).Error, tx.Exec("UPDATE wallets SET balance = balance + 1").Error)
+				case 1:
+					return errors.Join(tx.Last(&wallet{}).Error, tx.Exec("UPDATE wallets SET balance = balance + 2").Error)
+				default:
+					return errors.Join(tx.Find(&[]order{}).Error, tx.Exec("update wallets SET balance = balance + 3").Error)
+				}
+			},
+			"a comment that changes": func(tx *gorm.DB, _ int) error {
+				return tx.Exec("/*" + rand.Text() + "*/ UPDATE wallets SET balance = balance + 1").Error
+			},
+		} {
+			t.Run(name, func(t *testing.T) {
+				crashes := 2 * countRequests(t, handling(pay))
+				orders := 2 + crashes
+				lastEvent := 0
+				runCrashPoints(t, func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+					lastEvent = event
+					return withOrders(orders, orderNotFound, pay)(ctx, db, event)
+				}).assertLog(t, fmt.Sprintf("tested %d crash points", crashes))
+				if lastEvent != orders {
+					t.Errorf("the last event is %d, want %d", lastEvent, orders)
+				}
+			})
+		}
+	})
+}
+
+// countRequests returns the number of statements of event 1.
+func countRequests(t *testing.T, deliver gormtest.Deliver) int {
+	t.Helper()
+	recorder := gormtest.Record(t, openWallets(t, dbOptions{}))
+	earlier := 0
+	for event := range 2 {
+		earlier = len(recorder.Statements())
+		_, err := deliver(t.Context(), recorder.DB(), event)
+		requireNoError(t, err)
+	}
+	return len(recorder.Statements()) - earlier
+}
+
+func TestCrashPointsAcceptsARowThatIsWrittenOnce(t *testing.T) {
+	t.Parallel()
+	then := func(next func(*gorm.DB) error) gormtest.Deliver {
+		return handling(func(tx *gorm.DB, _ int) error { return errors.Join(creditOnce(tx), next(tx)) })
+	}
+	responds := func(status int, body any) gormtest.Deliver {
+		return then(func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) })
+	}
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, responds(200, "a quote")).assertLog(t, "event 1 changed no row")
+		runCrashPoints(t, responds(204, nil)).assertPassed(t)
+		runCrashPoints(t, then(noopHandler), gormtest.WithoutRows()).assertPassed(t)
+		runCrashPoints(t, then(insertAnOrder), gormtest.WithExempt("orders")).assertPassed(t)
+	})
+}
+
+func insertAnOrder(db *gorm.DB) error { return db.Create(&order{Event: "any"}).Error }
+
+// The second call keeps statistics, or tries a stored job that a worker would otherwise run.
+func TestCrashPointsAcceptsAnOptionalSecondCall(t *testing.T) {
+	t.Parallel()
+	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		response, err := creditsInHandler(ctx, db, event)
+		if err == nil {
+			_ = viaDo(db, fmt.Sprint("optional ", event), insertAnOrder)
+		}
+		return response, err
+	}
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, deliver, gormtest.WithExempt("orders")).assertPassed(t)
+		runCrashPoints(t, deliver).assertPassed(t)
+	})
+}
