@@ -57,6 +57,7 @@ one replay the first response with the header "Idempotent-Replayed: true". If
 you call Idempotent yourself, set it when Result.Replayed is true. A handler
 that returns ErrSkip gives no replays. An inbox only has to accept every
 delivery. To check your database writes as well, use gormtest.Hammer.
+A replayed error response, such as a 404, passes with a note on standard error.
 
 Each run uses a new event ID, which also replaces the ID in a --body file. Other
 IDs in the file stay the same, so a second run may violate a unique constraint.
@@ -202,10 +203,19 @@ func (d *delivery) run(command *cobra.Command) error {
 		return err
 	}
 	report := newDeliveryReport(d.event, d.responses)
-	if d.json {
-		return report.printJSON(command.OutOrStdout())
+	if err := d.printReport(command.OutOrStdout(), report); err != nil {
+		return err
 	}
-	return report.printText(command.OutOrStdout(), d.columns)
+	printNotes(command, report.storedErrorNote())
+	return nil
+}
+
+// printReport returns the report's error, if any.
+func (d *delivery) printReport(out io.Writer, report deliveryReport) error {
+	if d.json {
+		return report.printJSON(out)
+	}
+	return report.printText(out, d.columns)
 }
 
 // announce reports how the event differs from what the user may expect. After a warning it asks for confirmation, but
@@ -774,6 +784,22 @@ func judgeResponses(responses responseGroups, distinctStored int) (string, error
 		return "The event was processed, but there was no replay to compare. Increase --times.", nil
 	}
 	return "PASSED: 1 first response and " + countOf(replays, "replay", "replays") + " of it.", nil
+}
+
+// storedErrorNote returns a note if the endpoint passed by replaying an error response, and otherwise "".
+func (r deliveryReport) storedErrorNote() string {
+	const format = "Note: only %s was tested, because the stored response has status %d. " +
+		"If you expected success, check the URL, the payload (--body) and the headers (-H), and use a new event ID."
+	for _, group := range r.responses {
+		isReplay := group.Kind == kindReplay
+		switch {
+		case isReplay && group.Status >= http.StatusInternalServerError:
+			return fmt.Sprintf(format, "a server error", group.Status)
+		case isReplay && group.Status >= http.StatusBadRequest:
+			return fmt.Sprintf(format, "a rejection", group.Status)
+		}
+	}
+	return ""
 }
 
 // countOf returns a number followed by the matching form of a noun.

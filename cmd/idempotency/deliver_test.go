@@ -254,6 +254,53 @@ func TestDeliverListsTheFirstResponseBeforeReplays(t *testing.T) {
 	}
 }
 
+// replayingEndpoint returns the URL of an endpoint that responds with status, and then replays that response.
+func replayingEndpoint(t *testing.T, status int) string {
+	t.Helper()
+	var requests atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		if requests.Add(1) > 1 {
+			w.Header().Set("Idempotent-Replayed", "true")
+		}
+		w.WriteHeader(status)
+	}))
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+func TestDeliverNotesThatItTestedOnlyARejection(t *testing.T) {
+	t.Parallel()
+	verdicts := []string{
+		"PASSED: 1 first response and 19 replays of it.",
+		"PASSED: the event was processed before this run; its response was replayed.",
+	}
+	for status, want := range map[int]string{
+		http.StatusCreated:             "",
+		http.StatusSeeOther:            "",
+		http.StatusBadRequest:          "Note: only a rejection was tested, because the stored response has status 400.",
+		http.StatusNotFound:            "Note: only a rejection was tested, because the stored response has status 404.",
+		http.StatusInternalServerError: "Note: only a server error was tested, because the stored response has status 500.",
+	} {
+		for flags, verdictFormat := range map[string]string{
+			"--sender api":        "\n%s\n",
+			"--sender stripe":     "\n%s\n",
+			"--sender api --json": `"says": %q`,
+		} {
+			args := slices.Concat(words("deliver", replayingEndpoint(t, status), "--secret", secret), strings.Fields(flags))
+			for _, verdict := range verdicts {
+				var stdout, stderr bytes.Buffer
+				code := run(t.Context(), args, &stdout, &stderr)
+				if code != 0 || !strings.Contains(stdout.String(), fmt.Sprintf(verdictFormat, verdict)) {
+					t.Errorf("%d, %s: got exit code %d, want 0 and %q in\n%s", status, flags, code, verdict, &stdout)
+				}
+				if got, _, _ := strings.Cut(stderr.String(), " If "); got != want {
+					t.Errorf("%d, %s: got the note %q, want %q", status, flags, got, want)
+				}
+			}
+		}
+	}
+}
+
 // Without a terminal the event is still sent, so that scripts keep working.
 func TestDeliverWarnsBeforeItSendsSampleData(t *testing.T) {
 	t.Parallel()
