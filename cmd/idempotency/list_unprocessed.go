@@ -15,6 +15,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
+const noDeadLettersNote = "No dead letters match."
+
 // listFailures prints failures and dead letters. If the failures table cannot be read, it prints the dead letters and
 // then returns that error.
 func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) error {
@@ -27,7 +29,10 @@ func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) 
 	if kinds == 0 {
 		return tables.Failures
 	}
-	const emptyNote = "No failed events match. A failure is no longer listed once its event is processed or discarded."
+	emptyNote := "No failed events match. A failure is no longer listed once its event is processed or discarded."
+	if tables.Failures != nil {
+		emptyNote = noDeadLettersNote
+	}
 	if err := l.printFailed(command, kinds, filter, emptyNote); err != nil {
 		return err
 	}
@@ -42,7 +47,7 @@ func (l *listCommand) listDead(command *cobra.Command, filter store.Filter) erro
 	if err := l.requireReadableInbox(command.Context()); err != nil {
 		return err
 	}
-	return l.printFailed(command, triage.DeadLetters, filter, "No dead letters match.")
+	return l.printFailed(command, triage.DeadLetters, filter, noDeadLettersNote)
 }
 
 // selection converts the command's arguments for package triage.

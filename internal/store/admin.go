@@ -32,7 +32,8 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 
 	// ListFailures returns the unresolved failures that match a filter, newest first. Filter.EventID is a substring. It
 	// is bounded. It returns an error that wraps ErrFailuresInaccessible if the failures table is missing or the role
-	// may not read it. If the table is missing, the error also wraps ErrSchema.
+	// may not read it. If the table is missing, the error also wraps ErrSchema, and if row-level security makes it look
+	// empty, a HiddenRowsError.
 	ListFailures(ctx context.Context, filter Filter) ([]Failure, error)
 
 	// FindFailures returns the unresolved failure of an event. If key.Source is empty, it returns those of up to 100

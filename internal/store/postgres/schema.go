@@ -183,7 +183,8 @@ SELECT kind, message FROM t, LATERAL (VALUES
   -- A claim conflicts even with rows that its role cannot see, and would report them as in flight forever.
   (7, '', CASE WHEN ` + hidesRows + `
     THEN format('row-level security hides keys from the role %1$I, so their events would stay in flight forever: '
-      'run CREATE POLICY … TO %1$I USING (true), for that role only', current_user) END),
+      'run CREATE POLICY … TO %1$I USING (true), for that role only, '
+      'and likewise on the failures table if it has row-level security', current_user) END),
   (8, '', 'it is partitioned by ' || (SELECT CASE partstrat WHEN 'l' THEN 'list' WHEN 'r' THEN 'range' END FROM pg_catalog.pg_partitioned_table
     WHERE partrelid = t.oid) || ': only PARTITION BY HASH (source, event_id) keeps keys unique and has a partition for every row'),
   (9, '', CASE WHEN t.relkind = 'p' AND NOT EXISTS (SELECT FROM pg_catalog.pg_inherits WHERE inhparent = t.oid)

@@ -136,7 +136,10 @@ func (h handler) renderError(ctx context.Context, w http.ResponseWriter, p *page
 	h.render(ctx, w, http.StatusInternalServerError, p)
 }
 
-const migrateAdvice = "Apply the migrations, for example with goose or idempotency migrate up."
+const (
+	migrateAdvice = "Apply the migrations, for example with goose or idempotency migrate up."
+	policyAdvice  = "Row-level security hides its rows. Create a policy on it for the database user."
+)
 
 var errInboxUnreadable = errors.New("the inbox table cannot be read")
 
@@ -150,9 +153,11 @@ func describeError(err error) string {
 	case errors.As(err, &timeout):
 		return timeout.Advice()
 	case errors.Is(err, errInboxUnreadable):
-		return "The inbox table cannot be read. Grant the database user SELECT on it, and check that its migrations are applied."
+		return "The inbox table cannot be read. " + inboxAdvice(err)
 	case inFailuresTable && isSchemaError:
 		return "Failed deliveries are not recorded, because the failures table is missing or unusable. " + migrateAdvice
+	case inFailuresTable && lacksPolicy(err):
+		return "The failures table cannot be read. " + policyAdvice
 	case inFailuresTable:
 		return "The failures table cannot be read. Grant the database user SELECT on it."
 	case isSchemaError:
@@ -160,3 +165,13 @@ func describeError(err error) string {
 	}
 	return "A database query failed. See the server log for details."
 }
+
+// inboxAdvice returns the fix for an inbox table that cannot be read.
+func inboxAdvice(cause error) string {
+	if lacksPolicy(cause) {
+		return policyAdvice
+	}
+	return "Grant the database user SELECT on it, and check that its migrations are applied."
+}
+
+func lacksPolicy(err error) bool { return errors.As(err, new(*store.HiddenRowsError)) }

@@ -178,6 +178,9 @@ func (p *page) HasInbox() bool { return p.tables != nil && p.tables.Inbox == nil
 // InboxUnknown reports whether the inbox table exists, but cannot be read.
 func (p *page) InboxUnknown() bool { return p.tables != nil && p.tables.HidesMessages() }
 
+// InboxAdvice returns the fix if InboxUnknown is true.
+func (p *page) InboxAdvice() string { return inboxAdvice(p.tables.Inbox) }
+
 // Views returns the entries of the navigation.
 func (p *page) Views() []*view {
 	if p.HasInbox() {
