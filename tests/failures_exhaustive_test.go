@@ -3,13 +3,16 @@
 package tests
 
 import (
+	"context"
 	"fmt"
 	"strconv"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -154,31 +157,43 @@ func TestQueuedFailuresOutliveTheirCalls(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		db := openDB(t, dbOptions{dsn: dsn, maxConns: 4})
-		for n := range 8 {
-			requireProcessed(t, db, strconv.Itoa(n))
-		}
-		unlock := lockFailuresTable(t, dsn)
-		began := time.Now()
-		var calls sync.WaitGroup
-		for n := range 16 {
-			calls.Go(func() { failWithMismatch(t, db, strconv.Itoa(n%8)) })
-		}
-		calls.Wait()
-		if took := time.Since(began); took < time.Second && testdb.Of(t).Has(testdb.Server) {
-			t.Errorf("the calls waited %v for their failures to be written, want a second", took)
-		}
-		unlock()
-		awaitFailureRows(t, db, "times = 2", 8)
-		if !testdb.Of(t).Has(testdb.PostgreSQL) {
-			return
-		}
-		if writes := queryValue[int64](t, db, "SELECT count(DISTINCT xmin::text) FROM idempotency_keys_failures"); writes != 1 {
-			t.Errorf("the queued failures took %d statements, want 1", writes)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			db, trace := openTraced(t, dbOptions{dsn: dsn, maxConns: 4})
+			for n := range 8 {
+				requireProcessed(t, db, strconv.Itoa(n))
+			}
+			unlock := lockFailuresTable(t, dsn)
+
+			// The write waits in the driver, because the bubble's clock does not advance during a wait in the database.
+			stalled, resume := context.WithCancel(t.Context())
+			defer resume()
+			trace.beforeEach(func(_ *pgx.Conn, statement string) {
+				if stepOf(statement) == "failure" {
+					<-stalled.Done()
+				}
+			})
+
+			began := time.Now()
+			var calls sync.WaitGroup
+			for n := range 16 {
+				calls.Go(func() { failWithMismatch(t, db, strconv.Itoa(n%8)) })
+			}
+			calls.Wait()
+			if took := time.Since(began); took != time.Second {
+				t.Errorf("the calls waited %v for their failures to be written, want a second", took)
+			}
+			unlock()
+			resume()
+			synctest.Wait()
+			awaitFailureRows(t, db, "times = 2", 8)
+			if writes := trace.count("failure"); writes != 2 {
+				t.Errorf("got %d statements, want one for the first failure and one for the queued ones", writes)
+			}
+		})
 	})
 }
 
+// The bubble's clock does not advance during a statement, so only the database can end the write's wait.
 func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -194,21 +209,33 @@ func TestBlockedFailureWriteKeepsASingleConnectionUsable(t *testing.T) {
 		}
 		logs := &logRecorder{}
 		dsn := testdb.Of(t).DSN(t)
-		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
-		requireProcessed(t, db, "dropped")
-		unlock := lockFailuresTable(t, dsn)
-		requireNoError(t, db.Connection(func(conn *gorm.DB) error {
-			conn = conn.Session(&gorm.Session{NewDB: true})
-			mustExec(t, conn, setTimeouts.of(t))
-			failWithMismatch(t, conn, "dropped")
-			unlock()
-			failDelivery(t, conn, "listed", reasonError("declined"))
-			if sum := queryValue[int](t, conn, sumOfTimeouts.of(t)); sum != 50100 {
-				t.Errorf("the session's lock timeouts add up to %d, want 50100", sum)
-			}
-			return nil
-		}))
-		assertListedFailures(t, db, "s listed 1: declined")
+		watchdog := time.After(40 * time.Second) // This is real time, and shorter than the session's own timeouts.
+		synctest.Test(t, func(t *testing.T) {
+			db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
+			requireProcessed(t, db, "dropped")
+			unlock := lockFailuresTable(t, dsn)
+			requireNoError(t, db.Connection(func(conn *gorm.DB) error {
+				conn = conn.Session(&gorm.Session{NewDB: true})
+				mustExec(t, conn, setTimeouts.of(t))
+				returned := make(chan struct{})
+				go func() {
+					defer close(returned)
+					failWithMismatch(t, conn, "dropped")
+				}()
+				select {
+				case <-returned:
+				case <-watchdog: // A write that is still waiting now succeeds, and fails the test.
+				}
+				unlock()
+				<-returned
+				failDelivery(t, conn, "listed", reasonError("declined"))
+				if sum := queryValue[int](t, conn, sumOfTimeouts.of(t)); sum != 50100 {
+					t.Errorf("the session's lock timeouts add up to %d, want 50100", sum)
+				}
+				return nil
+			}))
+			assertListedFailures(t, db, "s listed 1: declined")
+		})
 		warnings := strings.Join(logs.linesAt("warn"), "\n")
 		if !strings.Contains(warnings, "(1 dropped)") || !strings.Contains(strings.ToLower(warnings), "lock") {
 			t.Errorf("got warnings %q, want one about the dropped failure and the lock", warnings)

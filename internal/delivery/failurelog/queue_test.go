@@ -29,9 +29,10 @@ type fake struct {
 	onWrite func(context.Context) error
 	excess  int64
 
-	mu       sync.Mutex
-	written  int
-	warnings []string
+	mu          sync.Mutex
+	written     int
+	warnings    []string
+	lockTimeout time.Duration
 }
 
 func (f *fake) WriteFailures(ctx context.Context, _ store.Querier, failures []store.Failure) error {
@@ -46,7 +47,12 @@ func (f *fake) WriteFailures(ctx context.Context, _ store.Querier, failures []st
 
 func (f *fake) TrimFailures(context.Context, store.Querier) (int64, error) { return f.excess, nil }
 
-func (*fake) WithLockTimeout(q store.Querier, _ time.Duration) store.Querier { return q }
+func (f *fake) WithLockTimeout(q store.Querier, timeout time.Duration) store.Querier {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.lockTimeout = timeout
+	return q
+}
 
 func (*fake) HasRowLocks() bool { return true }
 
@@ -234,5 +240,32 @@ func TestExpiredCallWaitsOnlyBriefly(t *testing.T) {
 		}
 		close(unlocked)
 		f.requireDrained(t, 1)
+	})
+}
+
+// The driver would close the caller's connection if the write's context ended before its lock timeout.
+func TestOnlyUnqueuedWritesHaveALockTimeout(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := &fake{}
+		f.onWrite = func(ctx context.Context) error {
+			time.Sleep(2 * f.lockTimeout) // MySQL may wait for a metadata lock, and then for a row lock.
+			return ctx.Err()
+		}
+		f.submit(t.Context(), 1)
+		if f.lockTimeout != 0 {
+			t.Errorf("a queued write has the lock timeout %v, want none", f.lockTimeout)
+		}
+
+		type incomparablePool struct {
+			gorm.ConnPool
+
+			_ func()
+		}
+		f.log.Submit(t.Context(), Report{Table: f, Conn: incomparablePool{ConnPool: f}, Logger: f, Failures: []store.Failure{{Times: 1}}})
+		if f.lockTimeout != callerWait {
+			t.Errorf("an unqueued write has the lock timeout %v, want %v", f.lockTimeout, callerWait)
+		}
+		f.requireDrained(t, 2)
 	})
 }
