@@ -43,6 +43,13 @@ func (a *app) overFaultyLink(config inbox.Config) (*app, faultyLink) {
 
 func openThroughProxy(t *testing.T, dsn string) (*sql.DB, faultyLink) {
 	t.Helper()
+	config, link := startProxy(t, dsn)
+	return stdlib.OpenDB(*config), link
+}
+
+// startProxy starts a proxy for PostgreSQL, and returns the configuration that connects through it.
+func startProxy(t *testing.T, dsn string) (*pgx.ConnConfig, faultyLink) {
+	t.Helper()
 	config, err := pgx.ParseConfig(dsn)
 	requireNoError(t, err)
 	proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
@@ -53,7 +60,7 @@ func openThroughProxy(t *testing.T, dsn string) (*sql.DB, faultyLink) {
 	config.TLSConfig = nil
 	config.Fallbacks = nil
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec // Each statement is then one request.
-	return stdlib.OpenDB(*config), proxy
+	return config, proxy
 }
 
 func openFaultyMySQL(t *testing.T, dsn string) (*sql.DB, faultyLink) {
