@@ -5,8 +5,11 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -129,12 +132,18 @@ func TestUpWithReadOnlyRole(t *testing.T) {
 	role := "reader_" + config.Database
 	exec(t, owner, "REVOKE CREATE ON SCHEMA public FROM PUBLIC", "CREATE ROLE "+role)
 	t.Cleanup(func() { exec(t, openPool(t, config), "DROP OWNED BY "+role, "DROP ROLE "+role) })
-	reader := openPool(t, withSetting(config, "role", role))
-	start := time.Now()
+	readerConfig := withSetting(config, "role", role)
+	var denials atomic.Int64
+	readerConfig.OnPgError = func(conn *pgconn.PgConn, err *pgconn.PgError) bool {
+		if err.Code == "42501" { // insufficient_privilege
+			denials.Add(1)
+		}
+		return config.OnPgError(conn, err)
+	}
+	reader := openPool(t, readerConfig)
 	assertErrorContains(t, migrations.Up(t.Context(), reader), "permission denied for schema public")
-	took := time.Since(start)
-	if took > 2*time.Second {
-		t.Errorf("got the error after %v, want it without goose's three seconds of retries", took)
+	if got := denials.Load(); got != 1 {
+		t.Errorf("got %d denied statements, want one without retries", got)
 	}
 	noError(t, migrations.Up(t.Context(), owner))
 	exec(t, owner, "GRANT SELECT ON idempotency_goose_version TO "+role)
