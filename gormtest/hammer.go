@@ -34,7 +34,8 @@ import (
 // exits its goroutine, exceeds the timeout (see [WithTimeout]), or leaves goroutines running.
 //
 // Hammer does not detect a write outside the handler's transaction that happens only once. [CrashPoints] and [Record]
-// do.
+// do. Nor does it detect a write in another delivery's transaction, as through a store's shared field: see
+// docs/testing.md#races-in-the-middle-of-a-handler.
 func Hammer(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) (report HammerReport) {
 	t.Helper()
 	h := newHarness(t, db, report.countDeliveries(deliver), opts)

@@ -5,6 +5,7 @@ package tests
 import (
 	"context"
 	"crypto/rand"
+	"database/sql"
 	"errors"
 	"fmt"
 	"maps"
@@ -241,4 +242,39 @@ func TestWhichToolFindsAWriteOnAnotherConnection(t *testing.T) {
 		},
 	}
 	testdb.Each(t, func(t *testing.T) { checkPlantedBugs(t, bugs) }, testdb.RowLocks)
+}
+
+func TestPausedHandlerShowsASharedField(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		var currentTx *gorm.DB
+		withField := func(tx *gorm.DB, dependency func()) error {
+			currentTx = tx
+			dependency()
+			return insertAnOrder(currentTx)
+		}
+		withContext := func(tx *gorm.DB, dependency func()) error {
+			dependency()
+			return insertAnOrder(db.WithContext(tx.Statement.Context))
+		}
+		interleave := func(store func(tx *gorm.DB, dependency func()) error) error {
+			paused := make(chan struct{})
+			second := make(chan error, 1)
+			go func() {
+				<-paused
+				second <- viaDo(db, rand.Text(), func(tx *gorm.DB) error { return store(tx, func() {}) })
+			}()
+			return viaDo(db, rand.Text(), func(tx *gorm.DB) error {
+				return store(tx, func() {
+					close(paused)
+					assertNoError(t, <-second)
+				})
+			})
+		}
+		assertNoError(t, interleave(withContext))
+		if err := interleave(withField); !errors.Is(err, sql.ErrTxDone) {
+			t.Errorf("got %v, want the error of the second handler's ended transaction", err)
+		}
+	}, testdb.RowLocks)
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"testing"
 
 	"gorm.io/gorm"
@@ -67,6 +68,24 @@ func TestCacheHidesNoCommitFromCrashPoints(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		runCrashPoints(t, afterCachedLookup(16, readTimes(7), creditsAfterCommit)).assertFailure(t, lostWriteFailure)
+	})
+}
+
+// A global handle is set once, so the first delivery's handle must stay usable.
+func TestToolsKeepTheirFirstHandleUsable(t *testing.T) {
+	t.Parallel()
+	onFirstHandle := func(deliver gormtest.Deliver) gormtest.Deliver {
+		var once sync.Once
+		var global *gorm.DB
+		return func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+			once.Do(func() { global = db.WithContext(context.Background()) })
+			return deliver(ctx, global, event)
+		}
+	}
+	testdb.Each(t, func(t *testing.T) {
+		runHammer(t, openWallets(t, dbOptions{}), onFirstHandle(creditsInHandler)).assertPassed(t)
+		runCrashPoints(t, onFirstHandle(creditsInHandler)).assertPassed(t)
+		runCrashPoints(t, onFirstHandle(creditsAfterCommit)).assertFailure(t, lostWriteFailure)
 	})
 }
 

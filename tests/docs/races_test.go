@@ -9,7 +9,7 @@ import (
 )
 
 // walletService is existing code with a status check and a read-and-save, and the helpers that the manual's tests leave to
-// the reader. The variable VARIANT selects its remedies, and a store that keeps the current payment in a field.
+// the reader. The variable VARIANT selects its remedies, and further bugs.
 const walletService = `package main
 
 import ("context"; "errors"; "fmt"; "net/http"; "net/http/httptest"; "os"; "strings"; "sync"; "sync/atomic"; "testing"; "gorm.io/gorm"
@@ -40,6 +40,23 @@ func (w *Wallets) ReceivePayment(ctx context.Context, eventID, paymentID string)
 		return settle(w.db, paymentID)
 	})
 	return err
+}
+
+var DB *gorm.DB
+
+func ReceivePayment(ctx context.Context, eventID, paymentID string) error {
+	err := NewWallets(DB).ReceivePayment(ctx, eventID, paymentID)
+	if has("ignored error") {
+		return nil
+	}
+	return err
+}
+
+func TestMain(m *testing.M) {
+	m.Run()
+	if DB != nil {
+		panic("the global handle was not restored")
+	}
 }
 
 func settle(db *gorm.DB, id string) error {
@@ -107,6 +124,8 @@ func TestRaceTestsFailWithoutARemedy(t *testing.T) {
 	source := insertBefore(t, walletService, "type Wallet ", printed(t, page, "func lockWallet"))
 	source += printed(t, page, "func finishPayment") + printed(t, page, "func TestTwoPayments")
 	source += printed(t, "docs/testing.md", "func send") + printed(t, "docs/testing.md", "func TestConcurrentPayments")
+	globalHandle := printed(t, "docs/testing.md", "func TestCrashesWithGlobalHandle")
+	source += globalHandle + strings.NewReplacer("Crashes", "Hammer", "CrashPoints", "Hammer").Replace(globalHandle)
 	q := newQuickStart(t)
 	binary := filepath.Join(q.dir, "wallet.test")
 	q.run("go", "test", "-c", "-o", binary, q.save("wallet_test.go", source))
@@ -119,13 +138,16 @@ func TestRaceTestsFailWithoutARemedy(t *testing.T) {
 		{test: "TestConcurrentPayments", variant: "none", want: wrongBalance},
 		{test: "TestTwoPayments", variant: "row lock, shared field", want: passes},
 		{test: "TestConcurrentPayments", variant: "row lock, shared field", want: wrongBalance},
+		{test: "TestCrashesWithGlobalHandle", variant: "ignored error", want: "acknowledged but not committed"},
 		{test: ".", variant: "atomic, conditional", want: passes},
 		{test: ".", variant: "row lock", want: passes},
 		{test: "TestTwoPayments|TestConcurrentPayments", variant: "Lock", want: passes},
 	} {
 		test := q.command(binary, "-test.run", c.test)
 		test.Env = append(test.Env, "VARIANT="+c.variant)
-		if output, err := test.Output(); !strings.Contains(string(output), c.want) {
+		output, err := test.Output()
+		exitedAsExpected := (err == nil) == (c.want == passes)
+		if !exitedAsExpected || !strings.Contains(string(output), c.want) {
 			t.Errorf("%s with %q: got %v, want %q in:\n%s", c.test, c.variant, err, c.want, output)
 		}
 	}
