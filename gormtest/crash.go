@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
 
 	"gorm.io/gorm"
@@ -13,6 +14,9 @@ import (
 
 // maxRequests limits the database requests of one delivery. More indicate a loop, or would make the test too slow.
 const maxRequests = 200
+
+// firstCrashedEvent follows the events that have no crash.
+const firstCrashedEvent = 2
 
 // CrashPoints tests that a handler processes an event exactly once, wherever its database connection breaks. Unlike in
 // a real crash, the process keeps its memory.
@@ -31,12 +35,15 @@ const maxRequests = 200
 // [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
 //
 // Give each event its own data, such as an order. CrashPoints uses two events for each request of a delivery, and a few
-// more. If the data runs out, the test fails, and says for how many events to seed. Otherwise it logs the number of crashes.
+// more. If the data runs out, so that an event fails or changes fewer rows than event 1, the test fails and says for how many
+// events to seed. A test that passes logs the number of crashes.
 //
 // # Limitations
 //
+//   - Only the writes that event 1 makes are tested. The log names any table that only event 0 has changed.
 //   - If a delivery makes two calls, CrashPoints misses an ignored error of one, because that call may be optional.
 //   - A handler's branches share their crashes. To test each of them fully, call CrashPoints once for each kind of event.
+//   - Likewise, a request that a cache sometimes skips can take the crashes of a similar one, but not of the commit.
 //   - A batch can be split after a crash. If its handler updates one row for all events, pass that table to [WithExempt].
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
@@ -44,7 +51,6 @@ func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	defer c.close()
 	c.deliverBaseline()
 
-	const firstCrashedEvent = 2
 	for event := firstCrashedEvent; event < firstCrashedEvent+len(crashTimings)*maxRequests; event++ {
 		crashed := c.checkEvent(event)
 		if !crashed && c.coverage.remaining() == 0 {
@@ -71,38 +77,57 @@ type crashTest struct {
 // deliverBaseline delivers events 0 and 1 without a crash.
 func (c *crashTest) deliverBaseline() {
 	c.t.Helper()
-	response, _ := c.deliverNew(0)
+	response, firstChanges := c.deliverNew(0)
+	c.planEvents(firstCrashedEvent, len(crashTimings)*len(c.Statements()))
 	c.requireReplay(0, response)
-	earlierRows := c.changedRows
-	earlierResponses := c.countKeys(hasSuccessStatus)
+	firstRows := c.changedRows
+	firstResponses := c.countKeys(hasSuccessStatus)
 
 	rehearsal := &crashPlan{choose: func(requestList) crashTiming { return noCrash }}
 	c.setCrashPlan(rehearsal)
-	response = c.mustDeliver(1, "first delivery")
+	response, err := c.deliver(c.db, 1)
 	c.setCrashPlan(nil)
+	if err != nil {
+		c.t.Fatalf("gormtest: event 1 failed (first delivery): %v\n%s", err, c.seedAdvice(1))
+	}
 	c.coverage = crashCoverage{required: rehearsal.sent, tested: make(map[crashPoint]bool)}
 	c.baseline = c.requireClaim(1, response)
 	c.requireReplay(1, response)
 	c.requireSomeChange(response)
 
-	if c.changedRows > earlierRows || c.allowNoChanges {
-		return
+	onlyFirstWrote := firstRows > 0 && c.changedRows == firstRows
+	responded := c.countKeys(hasSuccessStatus) > firstResponses
+	if onlyFirstWrote && !responded && !c.allowNoChanges {
+		c.t.Fatalf("gormtest: unlike event 0, event 1 changed no row, so the crashes would test no write; response: %s\n"+
+			"give each event its own data: %s\n"+
+			"if the handler normally changes no rows, use WithoutRows", abbreviate(response), c.seedAdvice(1))
 	}
-	if c.countKeys(hasSuccessStatus) == earlierResponses {
-		c.t.Fatalf("gormtest: event 1 changed no row and stored no successful response, so the crashes would test nothing; response: %s\n"+
-			"give each event its own data, such as an order\n"+
-			"if only the first event is supposed to change rows, use WithoutRows", abbreviate(response))
+	c.logUntestedTables(firstChanges)
+}
+
+// logUntestedTables names the tables that only event 0 has changed. That is correct for a row that is created once.
+func (c *crashTest) logUntestedTables(firstChanges changeSet) {
+	c.t.Helper()
+	tested := c.baseline.counts()
+	var tables []string
+	for _, row := range firstChanges {
+		if tested[row.kind()] == 0 && !slices.Contains(tables, row.table) {
+			tables = append(tables, row.table)
+		}
 	}
-	if earlierRows > 0 {
-		c.t.Logf("gormtest: unlike event 0, event 1 changed no row, so the crashes test only its response: " +
-			"if it should write, give each event its own data")
+	if len(tables) > 0 {
+		c.t.Logf("gormtest: event 0 changed rows in %s, but event 1 did not, so those writes are not tested: "+
+			"if every event should make them, give each its own data", strings.Join(tables, ", "))
 	}
 }
+
+// planEvents notes that a number of crashes will follow, beginning with an event. One more event shows that no point is left.
+func (c *crashTest) planEvents(event, crashes int) { c.neededEvents = event + crashes + 1 }
 
 // checkEvent delivers an event with a crash at its first untested point, if it has one, and checks the outcome.
 func (c *crashTest) checkEvent(event int) (crashed bool) {
 	c.t.Helper()
-	c.neededEvents = event + c.coverage.remaining() + 1 // The last event shows that no point is left.
+	c.planEvents(event, c.coverage.remaining())
 	plan := &crashPlan{choose: c.coverage.chooseUntested}
 	c.setCrashPlan(plan)
 	quiet := c.db.Session(&gorm.Session{Logger: logger.Discard}) // GORM's errors would bury the test's own output.

@@ -26,6 +26,9 @@ var crashTimings = []crashTiming{crashBefore, crashAfter}
 type requestKind struct {
 	verb      string
 	inClaimTx bool
+
+	// afterCommit reports that the delivery has already committed a key.
+	afterCommit bool
 }
 
 // verbPattern matches nothing if the SQL begins with a comment, whose text can differ between deliveries.
@@ -60,9 +63,29 @@ func (r request) location(timing crashTiming) string {
 // requestList has the requests of one delivery, in order.
 type requestList []request
 
+// next returns the request of a statement that follows those in the list.
+func (l requestList) next(statement Statement) request {
+	kind := requestKind{
+		verb:        strings.ToUpper(verbPattern.FindString(strings.TrimSpace(statement.Text))),
+		inClaimTx:   statement.inClaimTx,
+		afterCommit: l.count(requestKind{verb: textCommit, inClaimTx: true}) > 0,
+	}
+	return request{statement: statement, kind: kind, occurrence: l.count(kind)}
+}
+
 func (l requestList) count(kind requestKind) (count int) {
 	for _, r := range l {
 		if r.kind == kind {
+			count++
+		}
+	}
+	return count
+}
+
+// countCopies returns the number of requests with the same SQL and source line as original.
+func (l requestList) countCopies(original request) (count int) {
+	for _, r := range l {
+		if r.statement.Text == original.statement.Text && r.statement.Caller == original.statement.Caller {
 			count++
 		}
 	}
@@ -119,8 +142,13 @@ func (c *crashCoverage) chooseUntested(sent requestList) crashTiming {
 func (c *crashCoverage) requireInstead(shorter requestList) {
 	for _, r := range shorter {
 		mayHaveMoved := shorter.count(r.kind) < c.required.count(r.kind)
+		sqlVaries := c.required.countCopies(r) == 0 // It would always look untested.
+		if !mayHaveMoved || sqlVaries {
+			continue
+		}
+		lostACopy := shorter.countCopies(r) < c.required.countCopies(r) // The crashes at its location may have been the copy's.
 		for _, timing := range crashTimings {
-			if mayHaveMoved && !slices.Contains(c.locations, r.location(timing)) {
+			if lostACopy || !slices.Contains(c.locations, r.location(timing)) {
 				delete(c.tested, r.point(timing))
 			}
 		}
@@ -157,10 +185,7 @@ func (r *Recorder) countRequest() crashTiming {
 	if plan == nil || plan.hasCrashed() {
 		return noCrash
 	}
-	statement := r.statements[len(r.statements)-1]
-	verb := verbPattern.FindString(strings.TrimSpace(statement.Text))
-	kind := requestKind{verb: strings.ToUpper(verb), inClaimTx: statement.inClaimTx}
-	next := request{statement: statement, kind: kind, occurrence: plan.sent.count(kind)}
+	next := plan.sent.next(r.statements[len(r.statements)-1])
 	plan.sent = append(plan.sent, next)
 
 	timing := plan.choose(plan.sent)

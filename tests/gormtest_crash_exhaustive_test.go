@@ -22,8 +22,9 @@ import (
 func TestCacheHidesNoRequestFromCrashPoints(t *testing.T) {
 	t.Parallel()
 	inTransaction := func(db *gorm.DB) error { return db.Transaction(readTimes(5)) }
+	listWallets := func(db *gorm.DB) error { return db.Find(&[]wallet{}).Error }
 	ignoresAFailedRead := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		if db.Find(&[]wallet{}).RowsAffected == 0 {
+		if isKnown := listWallets(db) == nil; !isKnown {
 			return "unknown wallet", nil
 		}
 		return creditsInHandler(ctx, db, event)
@@ -33,6 +34,7 @@ func TestCacheHidesNoRequestFromCrashPoints(t *testing.T) {
 		runCrashPoints(t, afterCachedLookup(16, inTransaction, creditsInHandler)).assertPassed(t)
 
 		runCrashPoints(t, afterCachedLookup(4, readWallet, ignoresAFailedRead)).assertFailure(t, "acknowledged but not committed")
+		runCrashPoints(t, afterCachedLookup(4, listWallets, ignoresAFailedRead)).assertFailure(t, "acknowledged but not committed")
 		runCrashPoints(t, afterCachedLookup(4, readWallet, creditsInHandler)).assertPassed(t)
 	})
 }
@@ -46,6 +48,37 @@ func TestCrashPointsFollowsADeliveryThatGrows(t *testing.T) {
 			}
 			return db.Find(&[]wallet{}).RowsAffected, nil
 		}).assertFailure(t, "got a different response")
+	})
+}
+
+func TestReadBeforeTheCallHidesNoneAfterItFromCrashPoints(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+			if event == 2 || event == 3 {
+				if err := readWallet(db); err != nil {
+					return nil, err
+				}
+			}
+			_, err := creditsInHandler(ctx, db, event)
+			return readWallet(db) == nil, err
+		}).assertFailure(t, "got a different response")
+	})
+}
+
+func TestCacheDoesNotRepeatTheCrashesOfSQLThatVaries(t *testing.T) {
+	t.Parallel()
+	pay := func(tx *gorm.DB, event int) error {
+		var lookupErr error
+		if event < 2 {
+			lookupErr = readWallet(tx)
+		}
+		withLiteral := tx.Where(fmt.Sprint("id <> -", event)).Session(&gorm.Session{})
+		return errors.Join(lookupErr, readTimes(3)(withLiteral), atomicAdd(tx))
+	}
+	testdb.Each(t, func(t *testing.T) {
+		orders := 2 + 2*countRequests(t, handling(pay))
+		runCrashPoints(t, withOrders(orders, orderNotFound, pay)).assertPassed(t)
 	})
 }
 
@@ -89,6 +122,7 @@ func TestCrashPointsSaysHowManyEventsToSeed(t *testing.T) {
 				needed, err := strconv.Atoi(advice[1])
 				requireNoError(t, err)
 				runCrashPoints(t, seeded(needed)).assertPassed(t)
+				runCrashPoints(t, seeded(1)).assertFailure(t, "event 1 .*seed .*data")
 			})
 		}
 	})
@@ -145,6 +179,7 @@ func countRequests(t *testing.T, deliver gormtest.Deliver) int {
 
 func TestCrashPointsAcceptsARowThatIsWrittenOnce(t *testing.T) {
 	t.Parallel()
+	const untested = "event 0 changed rows in wallets, but event 1 did not"
 	then := func(next func(*gorm.DB) error) gormtest.Deliver {
 		return handling(func(tx *gorm.DB, _ int) error { return errors.Join(creditOnce(tx), next(tx)) })
 	}
@@ -152,9 +187,10 @@ func TestCrashPointsAcceptsARowThatIsWrittenOnce(t *testing.T) {
 		return then(func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) })
 	}
 	testdb.Each(t, func(t *testing.T) {
-		runCrashPoints(t, responds(200, "a quote")).assertLog(t, "event 1 changed no row")
+		runCrashPoints(t, responds(200, "a quote")).assertLog(t, untested)
+		runCrashPoints(t, then(insertAnOrder)).assertLog(t, untested)
 		runCrashPoints(t, responds(204, nil)).assertPassed(t)
-		runCrashPoints(t, then(noopHandler), gormtest.WithoutRows()).assertPassed(t)
+		runCrashPoints(t, then(noopHandler), gormtest.WithoutRows()).assertLog(t, untested)
 		runCrashPoints(t, then(insertAnOrder), gormtest.WithExempt("orders")).assertPassed(t)
 	})
 }

@@ -474,12 +474,12 @@ var testToolMutants = []mutant{
 		tests: []string{"TestCacheHidesNoRequestFromCrashPoints"},
 	},
 	{
-		name:  "cached-transaction-takes-the-crash-of-the-commit",
+		name:  "crash-points-ignore-the-transaction",
 		file:  "gormtest/crash_plan.go",
-		old:   ", inClaimTx: statement.inClaimTx}",
-		new:   "}",
+		old:   "inClaimTx:   statement.inClaimTx,",
+		new:   "",
 		pkg:   "tests",
-		tests: []string{"TestCacheHidesNoRequestFromCrashPoints"},
+		tests: []string{"TestReadBeforeTheCallHidesNoneAfterItFromCrashPoints"},
 	},
 	{
 		name:  "crash-points-passes-without-data",
