@@ -99,8 +99,8 @@ func (c *crashTest) deliverBaseline() {
 	responded := c.countKeys(hasSuccessStatus) > firstResponses
 	if onlyFirstWrote && !responded && !c.allowNoChanges {
 		c.t.Fatalf("gormtest: unlike event 0, event 1 changed no row, so the crashes would test no write; response: %s\n"+
-			"give each event its own data: %s\n"+
-			"if the handler normally changes no rows, use WithoutRows", abbreviate(response), c.seedAdvice(1))
+			"give each event its own data, such as an order, and seed data for at least %d events\n"+
+			"if the handler normally changes no rows, use WithoutRows", abbreviate(response), c.neededEvents)
 	}
 	c.logUntestedTables(firstChanges)
 }
@@ -133,12 +133,15 @@ func (c *crashTest) checkEvent(event int) (crashed bool) {
 	quiet := c.db.Session(&gorm.Session{Logger: logger.Discard}) // GORM's errors would bury the test's own output.
 	response, err := c.deliver(quiet, event)
 	c.setCrashPlan(nil)
-	if plan.hasCrashed() {
-		c.checkRecovery(event, plan.location, response, err)
-	} else {
+	if !plan.hasCrashed() {
 		c.checkWithoutCrash(event, plan.sent, err)
+		return false
 	}
-	return plan.hasCrashed()
+	c.checkRecovery(event, plan.location, response, err)
+	if c.coverage.remaining() > 0 && c.coverage.hasTestedTheEnd(plan.sent) {
+		c.coverage.requireInstead(plan.sent)
+	}
+	return true
 }
 
 // checkWithoutCrash checks a delivery that has reached no untested point. If points remain, it must have done all of its work.

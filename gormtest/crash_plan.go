@@ -94,7 +94,7 @@ func (l requestList) countCopies(original request) (count int) {
 
 // crashCoverage tracks the crashes of one call of [CrashPoints].
 type crashCoverage struct {
-	// required is a delivery without a crash. Each of its points must be tested.
+	// required has the requests of a whole delivery. Each of its points must be tested.
 	required requestList
 
 	tested map[crashPoint]bool
@@ -135,6 +135,12 @@ func (c *crashCoverage) chooseUntested(sent requestList) crashTiming {
 		}
 	}
 	return noCrash
+}
+
+// hasTestedTheEnd reports whether a delivery has crashed at the last required point, and so has sent all of its requests.
+func (c *crashCoverage) hasTestedTheEnd(crashed requestList) bool {
+	end := c.required[len(c.required)-1].point(crashAfter)
+	return c.tested[end] && crashed[len(crashed)-1].point(crashAfter) == end
 }
 
 // requireInstead replaces the required delivery with one that did the same work without some of its requests, as with a

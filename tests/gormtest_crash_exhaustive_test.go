@@ -77,7 +77,8 @@ func TestCacheDoesNotRepeatTheCrashesOfSQLThatVaries(t *testing.T) {
 		return errors.Join(lookupErr, readTimes(3)(withLiteral), atomicAdd(tx))
 	}
 	testdb.Each(t, func(t *testing.T) {
-		orders := 2 + 2*countRequests(t, handling(pay))
+		warmRequests := countRequests(t, handling(pay)) - 1
+		orders := 2 + 2*warmRequests
 		runCrashPoints(t, withOrders(orders, orderNotFound, pay)).assertPassed(t)
 	})
 }
