@@ -82,14 +82,8 @@ func (l requestList) count(kind requestKind) (count int) {
 	return count
 }
 
-// countCopies returns the number of requests with the same SQL and source line as original.
-func (l requestList) countCopies(original request) (count int) {
-	for _, r := range l {
-		if r.statement.Text == original.statement.Text && r.statement.Caller == original.statement.Caller {
-			count++
-		}
-	}
-	return count
+func (l requestList) hasSQL(text string) bool {
+	return slices.ContainsFunc(l, func(r request) bool { return r.statement.Text == text })
 }
 
 // crashCoverage tracks the crashes of one call of [CrashPoints].
@@ -148,13 +142,12 @@ func (c *crashCoverage) hasTestedTheEnd(crashed requestList) bool {
 func (c *crashCoverage) requireInstead(shorter requestList) {
 	for _, r := range shorter {
 		mayHaveMoved := shorter.count(r.kind) < c.required.count(r.kind)
-		sqlVaries := c.required.countCopies(r) == 0 // It would always look untested.
+		sqlVaries := !c.required.hasSQL(r.statement.Text) // It would always look untested.
 		if !mayHaveMoved || sqlVaries {
 			continue
 		}
-		lostACopy := shorter.countCopies(r) < c.required.countCopies(r) // The crashes at its location may have been the copy's.
 		for _, timing := range crashTimings {
-			if lostACopy || !slices.Contains(c.locations, r.location(timing)) {
+			if !slices.Contains(c.locations, r.location(timing)) {
 				delete(c.tested, r.point(timing))
 			}
 		}

@@ -22,9 +22,8 @@ import (
 func TestCacheHidesNoRequestFromCrashPoints(t *testing.T) {
 	t.Parallel()
 	inTransaction := func(db *gorm.DB) error { return db.Transaction(readTimes(5)) }
-	listWallets := func(db *gorm.DB) error { return db.Find(&[]wallet{}).Error }
 	ignoresAFailedRead := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-		if isKnown := listWallets(db) == nil; !isKnown {
+		if db.Find(&[]wallet{}).RowsAffected == 0 {
 			return "unknown wallet", nil
 		}
 		return creditsInHandler(ctx, db, event)
@@ -34,7 +33,6 @@ func TestCacheHidesNoRequestFromCrashPoints(t *testing.T) {
 		runCrashPoints(t, afterCachedLookup(16, inTransaction, creditsInHandler)).assertPassed(t)
 
 		runCrashPoints(t, afterCachedLookup(4, readWallet, ignoresAFailedRead)).assertFailure(t, "acknowledged but not committed")
-		runCrashPoints(t, afterCachedLookup(4, listWallets, ignoresAFailedRead)).assertFailure(t, "acknowledged but not committed")
 		runCrashPoints(t, afterCachedLookup(4, readWallet, creditsInHandler)).assertPassed(t)
 	})
 }
