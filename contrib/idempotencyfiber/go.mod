@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.4.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20270102055910-6394d879b787
+	github.com/gorm-idempotency/idempotency v0.0.0-20270102071240-4620da6a7ffe
 	gorm.io/gorm v1.26.1
 )
 
