@@ -118,7 +118,8 @@ func TestInspect(t *testing.T) {
 			SELECT 'big', n::text, convert_to(repeat('x', 1500), 'UTF8') FROM generate_series(1, 10000) AS n;` +
 			insert("shop", 300, 30) + `DELETE FROM idempotency_keys WHERE source = 'big'; ANALYZE idempotency_keys`},
 		"other tables are distributed": {
-			change: `CREATE TABLE pg_catalog.pg_dist_partition (logicalrelid regclass, colocationid int, repmodel "char");
+			change: `CREATE TABLE pg_dist_partition (logicalrelid regclass, colocationid int, repmodel "char");
+			ALTER TABLE pg_dist_partition SET SCHEMA pg_catalog;
 			INSERT INTO pg_dist_partition VALUES ('healthy', 1, 's')`,
 			want: "undistributed warning|create_distributed_table",
 		},
@@ -127,7 +128,7 @@ func TestInspect(t *testing.T) {
 			t.Parallel()
 			db := gormtest.Open(t)
 			const prepare = "ALTER TABLE idempotency_keys SET (autovacuum_enabled = off); " +
-				"CREATE TABLE healthy (LIKE idempotency_keys); SET allow_system_table_mods = on;"
+				"CREATE TABLE healthy (LIKE idempotency_keys);"
 			if err := db.Exec(prepare + insert("shop", 10_000, 30) + "ANALYZE idempotency_keys;" + test.change).Error; err != nil {
 				t.Fatal(err)
 			}

@@ -50,7 +50,7 @@ func TestJournalLogsEveryChange(t *testing.T) {
 	execute(`CREATE SCHEMA "Back office"; CREATE TABLE "Back office"."it's" (id int, doc json);
 		CREATE TABLE parts (id int, text text) PARTITION BY LIST (id);
 		CREATE TABLE parts_1 PARTITION OF parts FOR VALUES IN (1);
-		CREATE FUNCTION quietly() RETURNS int LANGUAGE sql AS $$ INSERT INTO audits (id, text) VALUES (9, 'quiet') RETURNING id $$`)
+		CREATE FUNCTION quietly() RETURNS bigint LANGUAGE sql AS $$ INSERT INTO audits (id, text) VALUES (9, 'quiet') RETURNING id $$`)
 	h := newHarness(t, db, nil, nil)
 	defer h.close()
 	outside := func(table string, rows int) string {

@@ -61,7 +61,6 @@ func TestHiddenFailuresDependOnTheRole(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.WithoutInbox(t)
 		dsn, role := hideFailures(d)
-		db := testsql.Open(t, dsn)
 		const table = "idempotency_keys_failures"
 		for _, c := range []struct {
 			change  string
@@ -78,6 +77,7 @@ func TestHiddenFailuresDependOnTheRole(t *testing.T) {
 			{"ALTER POLICY tenant ON " + table + " USING (source = 'shop')", doctor.TableReadable, 1},
 		} {
 			d.Exec(c.change)
+			db := testsql.Open(t, dsn) // On older minor releases, a connection keeps its plans after ALTER ROLE.
 			report, err := doctor.Inspect(t.Context(), db)
 			if err != nil {
 				t.Fatalf("%s: %v", c.change, err)

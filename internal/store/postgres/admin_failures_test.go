@@ -43,7 +43,17 @@ func TestListFailuresReadsOnePage(t *testing.T) {
 	before := rowsRead()
 	failures, err := newAdmin(t, &sharedTx{Tx: tx}, "keys").ListFailures(t.Context(), store.Filter{Limit: limit})
 	requireNoError(t, err)
-	if read := rowsRead() - before; len(failures) != limit || read < limit || read > 10*limit {
-		t.Errorf("got %d failures from %d rows, want %d from about as many", len(failures), read, limit)
+	if len(failures) != limit {
+		t.Fatalf("got %d failures, want %d", len(failures), limit)
+	}
+	read := rowsRead() - before
+
+	var sortsIncrementally bool
+	requireNoError(t, tx.QueryRow(`SELECT current_setting('enable_incremental_sort', true) IS NOT NULL`).Scan(&sortsIncrementally))
+	if !sortsIncrementally {
+		t.Skip("the server has no incremental sort, which it needs to order by the key after the index on last_at")
+	}
+	if read < limit || read > 10*limit {
+		t.Errorf("got %d failures from %d rows, want about as many rows", limit, read)
 	}
 }

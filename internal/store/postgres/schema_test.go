@@ -6,11 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/stdlib"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -96,6 +98,18 @@ func tableWithColumn(column, definition string) string {
 }
 
 const caseInsensitiveCollation = `CREATE COLLATION S.any_case (provider = icu, locale = 'und-u-ks-level2', deterministic = false)`
+
+// requireICU skips the test on a server that was built without ICU. The catalog can list ICU collations even then.
+func requireICU(t *testing.T, pool *sql.DB) {
+	t.Helper()
+	const featureNotSupported = "0A000"
+	_, err := pool.ExecContext(t.Context(), `CREATE COLLATION pg_temp.probe (provider = icu, locale = 'und'); DROP COLLATION pg_temp.probe`)
+	var rejection *pgconn.PgError
+	if errors.As(err, &rejection) && rejection.Code == featureNotSupported {
+		t.Skip("the server was built without ICU, so it has no nondeterministic collations")
+	}
+	requireNoError(t, err)
+}
 
 // Every table on which the guarantees would not hold is rejected, with an error that names the table and the problem.
 func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
@@ -366,6 +380,9 @@ func TestCheckSchemaRejectsInvalidTables(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+			if slices.Contains(test.create, caseInsensitiveCollation) {
+				requireICU(t, pool)
+			}
 			err := postgres.CheckSchema(context.Background(), pool, createInSchema(t, pool, test.create))
 			if !errors.Is(err, store.ErrSchema) {
 				t.Fatalf("got %v, want an error that wraps ErrSchema", err)

@@ -108,10 +108,10 @@ func execute(t testing.TB, driver, dsn, statement string) {
 }
 
 // SimulateCitus is a script that makes the library treat the idempotency_keys table of an ordinary PostgreSQL
-// database as distributed. The table itself acts as the only shard.
-const SimulateCitus = `SET LOCAL allow_system_table_mods = on;
-CREATE TABLE pg_catalog.pg_dist_partition AS
+// database as distributed. The table itself acts as the only shard. A table can be moved to pg_catalog, but not created there.
+const SimulateCitus = `CREATE TABLE pg_dist_partition AS
   SELECT 'idempotency_keys'::regclass AS logicalrelid, 1 AS colocationid, 's'::"char" AS repmodel;
+ALTER TABLE pg_dist_partition SET SCHEMA pg_catalog;
 CREATE FUNCTION pg_catalog.run_command_on_shards(shard regclass, command text, OUT success boolean, OUT result text)
 LANGUAGE plpgsql AS $$ BEGIN
   EXECUTE format(command, shard) INTO result;
