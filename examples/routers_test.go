@@ -26,6 +26,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	_ "github.com/gorm-idempotency/idempotency/internal/testrig/testpg" // It removes the caller's PG* variables.
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 

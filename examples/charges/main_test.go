@@ -19,6 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	_ "github.com/gorm-idempotency/idempotency/internal/testrig/testpg" // It removes the caller's PG* variables.
 )
 
 // TestMain lets the test binary act as the API process.

@@ -18,6 +18,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	_ "github.com/gorm-idempotency/idempotency/internal/testrig/testpg" // It removes the caller's PG* variables.
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 

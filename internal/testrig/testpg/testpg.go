@@ -2,6 +2,8 @@
 // pgserver and the standard library, so that the tests of any package can use it.
 //
 // If IDEMPOTENCY_TEST_DATABASES includes postgres, a missing server fails the test instead.
+//
+// Importing the package removes DATABASE_URL and the PG* variables from the environment.
 package testpg
 
 import (

@@ -24,7 +24,7 @@ import (
 )
 
 // childEnv is set when a test runs this binary as a child process that it can kill.
-const childEnv = "PGLOCAL_TEST_CHILD"
+const childEnv = "IDEMPOTENCY_TEST_SERVER_CHILD"
 
 func TestMain(m *testing.M) {
 	if os.Getenv(childEnv) == "" {

@@ -10,6 +10,8 @@ package pgserver
 import (
 	"errors"
 	"net/url"
+	"os"
+	"strings"
 	"time"
 )
 
@@ -63,3 +65,14 @@ func (s *Server) DSN(database string) string { return s.url.JoinPath("..", datab
 // Stop stops the server, even if clients are connected, and removes its files. Later calls return the first call's
 // result.
 func (s *Server) Stop() error { return s.stop() }
+
+// UnsetClientVariables removes the PG* variables, such as PGSSLMODE, from the environment of this process. Clients use
+// them for whatever a DSN omits, so the settings for another server could keep them from connecting to a temporary one.
+func UnsetClientVariables() {
+	for _, variable := range os.Environ() {
+		name, _, _ := strings.Cut(variable, "=")
+		if strings.HasPrefix(name, "PG") {
+			_ = os.Unsetenv(name) // The name is valid.
+		}
+	}
+}

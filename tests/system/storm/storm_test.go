@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	_ "github.com/gorm-idempotency/idempotency/internal/testrig/testpg" // It removes the caller's PG* variables.
 )
 
 // TestMain lets the test binary act as a worker.

@@ -85,6 +85,7 @@ func (d *database) openTemporary(ctx context.Context, screen Screen) error {
 	})
 	if err == nil {
 		d.onClose(server.Stop)
+		pgserver.UnsetClientVariables()
 		return d.openTemporaryPostgres(ctx, server.DSN("postgres"))
 	}
 	if ctx.Err() != nil {
