@@ -118,9 +118,13 @@ func (d mysqlDialect) gateSQL(keys store.Table) (gateSQL, error) {
 
 // observeMySQL asks performance_schema first, because MySQL omits a transaction that has asked only for shared locks from
 // InnoDB's status. That query fails on MariaDB, and for a user who may not read the table.
+//
+// For the lock on a new row or index entry, blocking_thread_id is the waiting thread, which has created that lock. The
+// query therefore finds the holder's thread by the table locks of its transaction.
 func observeMySQL(ctx context.Context, conn *sql.Conn, heldSession int64) (activity, error) {
 	const query = `SELECT COUNT(*) FROM performance_schema.data_lock_waits
-		JOIN performance_schema.threads ON thread_id = blocking_thread_id WHERE processlist_id = %d`
+		JOIN performance_schema.data_locks ON engine_transaction_id = blocking_engine_transaction_id AND lock_type = 'TABLE'
+		JOIN performance_schema.threads USING (thread_id) WHERE processlist_id = %d`
 	var waits int
 	if err := conn.QueryRowContext(ctx, fmt.Sprintf(query, heldSession)).Scan(&waits); err == nil && waits > 0 {
 		return activity{blocked: true}, nil

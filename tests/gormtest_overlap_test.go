@@ -310,6 +310,27 @@ func TestOverlapSeesAWaitForASharedLock(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
+// MySQL creates the lock on a new row or index entry only when another session asks for it, and names that session as its owner.
+func TestOverlapSeesASharedLockWaitForANewEntry(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, c := range map[string]struct{ write, read string }{
+			"row":         {write: "INSERT INTO wallets (id, balance) VALUES (3, 0)", read: "SELECT balance FROM wallets WHERE id = 3"},
+			"index entry": {write: "UPDATE wallets SET balance = 7 WHERE id = 1", read: "SELECT id FROM wallets WHERE balance = 7"},
+		} {
+			t.Run(name, func(t *testing.T) {
+				db := openWallets(t, dbOptions{})
+				mustExec(t, db, "CREATE INDEX by_balance ON wallets (balance)")
+				writes := func(tx *gorm.DB) error { return tx.Exec(c.write).Error }
+				waits := func(db *gorm.DB) error {
+					return db.Transaction(func(tx *gorm.DB) error { return tx.Exec(c.read + " LOCK IN SHARE MODE").Error })
+				}
+				runOverlap(t, db, asEvent(db, name, writes), asEndpoint(db, waits)).requireEvidence(t)
+			})
+		}
+	}, testdb.MySQL)
+}
+
 // On MySQL 9, information_schema.processlist fails while any session runs a statement that it cannot convert to utf8mb3.
 func TestOverlapSeesAWaitWhateverItsStatementContains(t *testing.T) {
 	t.Parallel()
