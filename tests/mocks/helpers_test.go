@@ -88,7 +88,7 @@ func inEachDialect(t *testing.T, name string, test, check func(m *mockTest)) {
 type order struct{ ID string }
 
 func write(db *gorm.DB) error { return db.Create(&order{ID: "o1"}).Error }
-func read(db *gorm.DB) error  { return db.Take(&order{}).Error }
+func read(db *gorm.DB) error  { return db.Find(&order{}).Error }
 
 func (m *mockTest) expectWrite() *sqlmock.ExpectedExec {
 	return m.mock.ExpectExec("INSERT INTO .orders.").WithArgs("o1").WillReturnResult(sqlmock.NewResult(0, 1))
