@@ -62,6 +62,25 @@ func TestSources(t *testing.T) {
 	})
 }
 
+// The link to an event or an ordering key has a source, which must not narrow the next search.
+func TestSearchFormSelectsOnlyAChosenSource(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.block("1234", "paid")
+		selected := []string{`<option value="shopify" selected>`}
+		offered := []string{`<option value="shopify">`}
+		checkPages(t, tickets.Handler(i.db), []pageCheck{
+			{target: "/?source=shopify&event=paid", want: offered},
+			{target: "/?source=shopify&ordering_key=1234", want: offered},
+			{target: "/?id=paid", notWant: selected},
+			{target: "/?source=shopify&id=paid", want: selected},
+			{target: "/?source=shopify", want: selected},
+			{target: "/?dead&source=shopify&ordering_key=1234", want: selected},
+		})
+	})
+}
+
 // White space around an ID is ignored, unless it is part of a stored ID.
 func TestEventIDWithWhiteSpace(t *testing.T) {
 	t.Parallel()

@@ -57,6 +57,10 @@ type page struct {
 	Source string
 	Filter filter
 
+	// SourceIdentifies is set if Source is part of the link to an event or an ordering key. The operator has not chosen
+	// it, so it must not narrow the next search.
+	SourceIdentifies bool
+
 	// UnknownSource is set if nothing was found because the requested source does not exist.
 	UnknownSource *unknownSource
 
@@ -122,12 +126,14 @@ func (p *page) load(ctx context.Context, location *url.URL) error {
 	case query.Has("event"):
 		p.Filter.View = nil
 		if p.Source != "" {
+			p.SourceIdentifies = true
 			return p.loadDetails(ctx, query)
 		}
 		p.ID = sanitize.Trim(parameter(query, "event")) // An ID without a source does not identify a key.
 	case p.Filter.View != nil:
 		return p.loadListing(ctx, query)
 	case query.Has(orderingKeyParameter):
+		p.SourceIdentifies = true
 		return p.loadOrderingKey(ctx, query)
 	}
 	return p.loadResults(ctx, query)
