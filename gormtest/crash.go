@@ -25,6 +25,7 @@ const firstCrashedEvent = 2
 // after the server has executed it, so that the reply is lost. This includes a COMMIT with an unknown outcome. Each
 // crash uses a new event, which is then redelivered. Pings are not interrupted. The test passes if:
 //
+//   - a delivery writes before it reports success: it calls Idempotent or Do, or stores the event, as the inbox does;
 //   - the interrupted delivery returned an error, or committed a key;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
 //   - the events change a row or store a response with Respond, or [WithoutRows] is set;
@@ -45,6 +46,8 @@ const firstCrashedEvent = 2
 //   - A handler's branches share their crashes. To test each of them fully, call CrashPoints once for each kind of event.
 //   - Likewise, a request that a cache sometimes skips can take the crashes of a similar one, but not of the commit.
 //   - A batch can be split after a crash. If its handler updates one row for all events, pass that table to [WithExempt].
+//   - If a delivery stores its event and starts a worker, pass the inbox table to [WithExempt]. A crash can hit that worker
+//     just before the delivery returns, which fails the test. To prevent that, let the worker wait until ctx is done.
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
 	c := &crashTest{harness: newHarness(t, db, deliver, opts)}
@@ -54,6 +57,7 @@ func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	for event := firstCrashedEvent; event < firstCrashedEvent+len(crashTimings)*maxRequests; event++ {
 		crashed := c.checkEvent(event)
 		if !crashed && c.coverage.remaining() == 0 {
+			c.requireWriteBeforeSuccess()
 			t.Logf("gormtest: tested %d crash points; each event was processed exactly once", len(c.coverage.locations))
 			return
 		}
@@ -95,14 +99,32 @@ func (c *crashTest) deliverBaseline() {
 	c.requireReplay(1, response)
 	c.requireSomeChange(response)
 
-	onlyFirstWrote := firstRows > 0 && c.changedRows == firstRows
+	// A write in the key's transaction commits with the key, whether or not a crash tests it.
+	wroteOutside := slices.ContainsFunc(firstChanges, func(row change) bool { return row.kind().outsideClaimTx })
+	onlyFirstWrote := c.changedRows == firstRows
 	responded := c.countKeys(hasSuccessStatus) > firstResponses
-	if onlyFirstWrote && !responded && !c.allowNoChanges {
-		c.t.Fatalf("gormtest: unlike event 0, event 1 changed no row, so the crashes would test no write; response: %s\n"+
+	if wroteOutside && onlyFirstWrote && !responded && !c.allowNoChanges {
+		c.t.Fatalf("gormtest: event 0 wrote outside its handler's transaction, but event 1 changed no row, "+
+			"so the crashes would not test that write; response: %s\n"+
 			"give each event its own data, such as an order, and seed data for at least %d events\n"+
 			"if the handler normally changes no rows, use WithoutRows", abbreviate(response), c.neededEvents)
 	}
 	c.logUntestedTables(firstChanges)
+}
+
+// requireWriteBeforeSuccess fails the test if a delivery only reads before it returns. Its key may still appear, from a
+// goroutine that no crash reaches. The write need not be the claim, because an endpoint may store the event for a worker.
+func (c *crashTest) requireWriteBeforeSuccess() {
+	c.t.Helper()
+	mayWrite := func(r request) bool {
+		text := r.statement.Text
+		return !c.isTxControl(text) && !c.dialect.syntax().ChangesNothing(text)
+	}
+	if !slices.ContainsFunc(c.coverage.required, mayWrite) {
+		c.t.Fatalf("gormtest: a delivery succeeded before it sent any write, so a crash would lose its event\n" +
+			"report success only after Idempotent, Do or Inbox.Add has returned, not after starting a goroutine that calls it\n" +
+			"if the code already does, pass it the db argument of your Deliver function for every event")
+	}
 }
 
 // logUntestedTables names the tables that only event 0 has changed. That is correct for a row that is created once.

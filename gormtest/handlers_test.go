@@ -297,7 +297,7 @@ var wrongHandlers = []struct {
 			})
 		},
 		wantHammer:      "leaked a goroutine at .*handlers_test.go",
-		wantCrashPoints: "leaked a goroutine",
+		wantCrashPoints: "(?s)leaked a goroutine.*start it before the first delivery",
 	},
 	{
 		name: "a handler that hangs",

@@ -61,6 +61,7 @@ func (h *harness) deliver(db *gorm.DB, event int) (string, error) {
 	var response string
 	delivery := startTask(h.t.Context(), h.id, func(ctx context.Context) error {
 		value, err := h.codeUnderTest(ctx, db.WithContext(ctx), event)
+		h.setCrashPlan(nil) // A worker that outlives the delivery is not part of it.
 		if err != nil {
 			return err
 		}
@@ -196,7 +197,8 @@ func (h *harness) waitForGoroutines() {
 		}
 		if time.Now().After(deadline) {
 			h.t.Fatalf("gormtest: the delivery leaked a goroutine at %s\n"+
-				"wait for it before the handler returns, or stop it by cancelling its context", strings.Join(positions, ", "))
+				"wait for it before the handler returns, or stop it by cancelling its context\n"+
+				"if it must keep running, like that of a logger which starts it on first use, start it before the first delivery", strings.Join(positions, ", "))
 		}
 		time.Sleep(time.Millisecond)
 	}

@@ -41,7 +41,7 @@ func WithExempt(names ...string) Option {
 
 // WithoutRows allows a handler that neither changes a row nor stores a response, such as one that only calls other
 // services. By default, [Hammer] and [CrashPoints] fail in that case, because the handler may be ignoring the event.
-// CrashPoints also needs this option if such a handler changes rows only for event 0, and does not test those writes.
+// CrashPoints also needs this option if only event 0 changes rows, and does so outside its handler's transaction.
 func WithoutRows() Option { return func(s *settings) { s.allowNoChanges = true } }
 
 func (s settings) isExempt(name string) bool {

@@ -13,9 +13,11 @@ import (
 	"testing"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
@@ -121,7 +123,7 @@ func TestCrashPointsSaysHowManyEventsToSeed(t *testing.T) {
 				needed, err := strconv.Atoi(advice[1])
 				requireNoError(t, err)
 				runCrashPoints(t, seeded(needed)).assertPassed(t)
-				runCrashPoints(t, seeded(1)).assertFailure(t, "event 1 .*seed .*data")
+				runCrashPoints(t, seeded(2)).assertFailure(t, "event 2 .*seed .*data")
 			})
 		}
 	})
@@ -178,7 +180,6 @@ func countRequests(t *testing.T, deliver gormtest.Deliver) int {
 
 func TestCrashPointsAcceptsARowThatIsWrittenOnce(t *testing.T) {
 	t.Parallel()
-	const untested = "event 0 changed rows in wallets, but event 1 did not"
 	then := func(next func(*gorm.DB) error) gormtest.Deliver {
 		return handling(func(tx *gorm.DB, _ int) error { return errors.Join(creditOnce(tx), next(tx)) })
 	}
@@ -186,10 +187,10 @@ func TestCrashPointsAcceptsARowThatIsWrittenOnce(t *testing.T) {
 		return then(func(tx *gorm.DB) error { return idempotency.Respond(tx, status, body) })
 	}
 	testdb.Each(t, func(t *testing.T) {
-		runCrashPoints(t, responds(200, "a quote")).assertLog(t, untested)
-		runCrashPoints(t, then(insertAnOrder)).assertLog(t, untested)
+		runCrashPoints(t, responds(200, "a quote")).assertLog(t, untestedWallets)
+		runCrashPoints(t, then(insertAnOrder)).assertLog(t, untestedWallets)
 		runCrashPoints(t, responds(204, nil)).assertPassed(t)
-		runCrashPoints(t, then(noopHandler), gormtest.WithoutRows()).assertLog(t, untested)
+		runCrashPoints(t, then(noopHandler), gormtest.WithoutRows()).assertLog(t, untestedWallets)
 		runCrashPoints(t, then(insertAnOrder), gormtest.WithExempt("orders")).assertPassed(t)
 	})
 }
@@ -209,5 +210,81 @@ func TestCrashPointsAcceptsAnOptionalSecondCall(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		runCrashPoints(t, deliver, gormtest.WithExempt("orders")).assertPassed(t)
 		runCrashPoints(t, deliver).assertPassed(t)
+	})
+}
+
+func TestCrashPointsAcceptsEventsThatShareARow(t *testing.T) {
+	t.Parallel()
+	upsert := clause.OnConflict{Columns: []clause.Column{{Name: "id"}}, DoUpdates: clause.AssignmentColumns([]string{"balance"})}
+	deliveries := map[string]gormtest.Deliver{
+		"upsert":        inHandler(func(tx *gorm.DB) error { return tx.Clauses(upsert).Create(&wallet{ID: 3, Balance: 1}).Error }),
+		"Save":          inHandler(func(tx *gorm.DB) error { return tx.Omit("UpdatedAt").Save(&wallet{ID: 1, Balance: 1}).Error }),
+		"FirstOrCreate": inHandler(func(tx *gorm.DB) error { return tx.FirstOrCreate(&wallet{}, wallet{ID: 3}).Error }),
+		"conditional":   inHandler(creditOnceConditionally),
+		"status check":  inHandler(creditOnce),
+		"rejection": handling(func(tx *gorm.DB, event int) error {
+			if event > 0 {
+				return idempotency.Respond(tx, 422, "already paid")
+			}
+			return errors.Join(atomicAdd(tx), idempotency.Respond(tx, 200, "paid"))
+		}),
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, deliver := range deliveries {
+			t.Run(name, func(t *testing.T) { runCrashPoints(t, deliver).assertLog(t, untestedWallets) })
+		}
+	})
+}
+
+func TestReadsDoNotExcuseAnEarlyAcknowledgement(t *testing.T) {
+	t.Parallel()
+	inTransaction := func(db *gorm.DB) error { return db.Transaction(readWallet) }
+	inNestedTransaction := func(db *gorm.DB) error { return db.Transaction(inTransaction) }
+	testdb.Each(t, func(t *testing.T) {
+		for _, before := range []func(*gorm.DB) error{noopHandler, inTransaction, inNestedTransaction} {
+			runCrashPoints(t, creditsInBackground(before)).assertFailure(t, earlyAcknowledgementFailure)
+		}
+	})
+}
+
+func TestCrashPointsFailsIfOnlyTheFirstEventUsesItsHandle(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		global := openWallets(t, dbOptions{})
+		deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+			if event > 0 {
+				db = global
+			}
+			return creditsInHandler(ctx, db, event)
+		}
+		runTool(t, func(t testing.TB) {
+			gormtest.CrashPoints(t, global, deliver, gormtest.WithTimeout(longTimeout))
+		}).assertFailure(t, "succeeded before it sent any write.*db argument")
+	})
+}
+
+func TestCrashPointsAcceptsAnEndpointThatStoresAndStartsAWorker(t *testing.T) {
+	t.Parallel()
+	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		in, err := inbox.New(db, inbox.Config{})
+		if err != nil {
+			return nil, err
+		}
+		in.Handle("s", func(tx *gorm.DB, _ inbox.Message) error { return atomicAdd(tx) })
+		if err := in.Add(db, inbox.Message{Source: "s", ID: fmt.Sprint(event)}); err != nil {
+			return nil, err
+		}
+		go func() {
+			<-ctx.Done() // See the limitations of CrashPoints.
+			_ = in.RunOnce(context.WithoutCancel(ctx))
+		}()
+		return "accepted", nil
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openWallets(t, dbOptions{})
+		gormtest.MigrateInbox(t, db)
+		runTool(t, func(t testing.TB) {
+			gormtest.CrashPoints(t, db, deliver, gormtest.WithTimeout(longTimeout), gormtest.WithExempt("idempotency_keys_inbox"))
+		}).assertLog(t, "tested [1-9][0-9]* crash points")
 	})
 }

@@ -2,7 +2,6 @@ package tests
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -14,7 +13,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-const lostWriteFailure = "a write after the commit is lost in a crash"
+const (
+	lostWriteFailure = "a write after the commit is lost in a crash"
+	untestedWallets  = "event 0 changed rows in wallets, but event 1 did not"
+)
 
 // runCrashPoints calls gormtest.CrashPoints on a new database with wallets.
 func runCrashPoints(t *testing.T, deliver gormtest.Deliver, opts ...gormtest.Option) *toolOutcome {
@@ -89,19 +91,49 @@ func TestToolsKeepTheirFirstHandleUsable(t *testing.T) {
 	})
 }
 
-func TestCrashPointsFailsIfOnlyTheFirstEventWrites(t *testing.T) {
+func TestCrashPointsFailsIfOnlyTheFirstEventWritesOutsideItsHandler(t *testing.T) {
+	t.Parallel()
+	activatesAfterCommit := func(_ context.Context, db *gorm.DB, event int) (any, error) {
+		result, err := idempotency.Do(db, "s", fmt.Sprint(event), nil, noopHandler)
+		if err != nil || result.Replayed {
+			return result, err
+		}
+		return result, activateWallet(db)
+	}
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, activatesAfterCommit).assertFailure(t, "event 1 changed no row.*its own data")
+		runCrashPoints(t, inHandler(activateWallet)).assertLog(t, untestedWallets)
+	})
+}
+
+// activateWallet changes a row only the first time.
+func activateWallet(db *gorm.DB) error {
+	return db.Model(&wallet{ID: 1}).UpdateColumn("balance", 1).Error
+}
+
+// inHandler returns a delivery whose handler does the same for every event.
+func inHandler(handler func(*gorm.DB) error) gormtest.Deliver {
+	return handling(func(tx *gorm.DB, _ int) error { return handler(tx) })
+}
+
+// creditsInBackground acknowledges an event after the given work, and processes it in a goroutine.
+func creditsInBackground(before func(*gorm.DB) error) gormtest.Deliver {
+	return func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		if err := before(db); err != nil {
+			return nil, err
+		}
+		ctx = context.WithoutCancel(ctx)
+		go func() { _, _ = creditsInHandler(ctx, db.WithContext(ctx), event) }()
+		return "accepted", nil
+	}
+}
+
+// earlyAcknowledgementFailure has two forms, because the goroutine can reach a crash before its delivery has returned.
+const earlyAcknowledgementFailure = "succeeded before it sent any write|acknowledged but not committed"
+
+func TestCrashPointsFailsAnEndpointThatAcknowledgesFirst(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		const want = "event 1 changed no row.*its own data"
-		paysOneOrder := handling(func(tx *gorm.DB, _ int) error { return creditOnce(tx) })
-		runCrashPoints(t, paysOneOrder).assertFailure(t, want)
-
-		rejectsTheRest := handling(func(tx *gorm.DB, event int) error {
-			if event > 0 {
-				return idempotency.Respond(tx, 422, "already paid")
-			}
-			return errors.Join(atomicAdd(tx), idempotency.Respond(tx, 200, "paid"))
-		})
-		runCrashPoints(t, rejectsTheRest).assertFailure(t, want)
+		runCrashPoints(t, creditsInBackground(readWallet)).assertFailure(t, earlyAcknowledgementFailure)
 	})
 }
