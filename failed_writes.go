@@ -52,15 +52,26 @@ func (c *call) WriteFailed(query string, err error) {
 	if violation == store.UniqueViolation { // This is how handlers find out that a row exists.
 		return
 	}
-	write := failedWrite{description: reason, mayBeExpected: violation == store.RuleViolation}
-	if table := sqltext.WrittenTable(query); table != "" {
-		write.description += fmt.Sprintf(" in a write to %q", table)
+	write := failedWrite{
+		description:   describeFailedWrite(reason, sqltext.WrittenTable(query)),
+		mayBeExpected: violation == store.RuleViolation,
 	}
 	c.updateFailedWrites(func(failed *failedWrites) {
 		if !slices.Contains(failed.own, write) {
 			failed.own = append(failed.own, write)
 		}
 	})
+}
+
+// describeFailedWrite adds the statement's table to a reason, such as "check violation, constraint c, table t". The reason
+// keeps its own table only if that is another one, as for a trigger or a foreign key.
+func describeFailedWrite(reason, table string) string {
+	if table == "" {
+		return reason
+	}
+	unqualified := table[strings.LastIndex(table, ".")+1:]
+	parts := slices.DeleteFunc(strings.Split(reason, ", "), func(part string) bool { return part == "table "+unqualified })
+	return fmt.Sprintf("%s in a write to %q", strings.Join(parts, ", "), table)
 }
 
 // classifyWriteError also recognizes the errors with which GORM's TranslateError replaces those of the driver.

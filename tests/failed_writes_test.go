@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"testing"
 
@@ -72,6 +73,28 @@ func TestEventThatCommitsWithoutAWriteIsNamed(t *testing.T) {
 			}
 			if strings.Contains(warning, "around") {
 				t.Errorf("got %q, want the inner event", warning)
+			}
+		}
+	})
+}
+
+func TestFailedWriteNamesItsTableOnce(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		statements := []string{"UPDATE budgets SET amount = NULL", overdrawnBudget, orphanedBudget}
+		statements = append(statements, perDatabase[[]string]{
+			postgres: []string{"UPDATE public.budgets SET amount = NULL"},
+			mysql:    []string{"REPLACE INTO budgets (id, added_later) VALUES (2, 0)"},
+			sqlite:   []string{"REPLACE INTO budgets (id, added_later) VALUES (2, 0)", "INSERT OR ABORT INTO budgets (id, added_later) VALUES (2, 0)"},
+		}.of(t)...)
+		db, logs := openWithBudgets(t, gorm.Config{})
+		for i, statement := range statements {
+			requireNoError(t, viaDo(db, fmt.Sprint(i), continueAfter(t, statement)))
+		}
+		assertWarnings(t, logs, slices.Repeat([]string{`budgets"`}, len(statements))...)
+		for _, warning := range logs.linesAt("warn") {
+			if strings.Count(warning, "budgets") != 1 {
+				t.Errorf("got %q, want the table once", warning)
 			}
 		}
 	})

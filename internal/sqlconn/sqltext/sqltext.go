@@ -105,13 +105,25 @@ func WrittenTable(query string) string {
 		if first.is("WITH", "EXPLAIN") {
 			first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
 		}
-		if first.is("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY") {
-			for l.accept("IGNORE", "LOW_PRIORITY", "OR", "REPLACE") { // These are modifiers of MySQL and SQLite.
-			}
+		if first.is("INSERT", "REPLACE", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "COPY") {
+			l.skipModifiers(first)
 			return l.tableName()
 		}
 	}
 	return ""
+}
+
+// skipModifiers consumes the words that MySQL and SQLite allow after the verb of a write.
+func (l *lexer) skipModifiers(verb token) {
+	if l.accept("OR") {
+		l.next() // This is a conflict resolution, such as ABORT.
+	}
+	modifiers := []string{"IGNORE", "LOW_PRIORITY", "HIGH_PRIORITY"}
+	if verb.is("INSERT", "REPLACE", "DELETE") {
+		modifiers = append(modifiers, "DELAYED", "QUICK") // After any other verb, such a word is the table.
+	}
+	for l.accept(modifiers...) {
+	}
 }
 
 // WritesTo reports whether any part of query writes to a table, alters it or drops it. An empty schema matches any.
