@@ -119,6 +119,8 @@ linters:
             - {pkg: github.com/gorm-idempotency/idempotency/internal/store/storetest, desc: shipped code must not import test helpers}
         webhook:
           files: ["${base-path}/webhook/**", "!$test"]
+          list-mode: lax
+          allow: [github.com/gorm-idempotency/idempotency/internal/logline] # It only formats messages.
           deny:
             - {pkg: github.com/gorm-idempotency/idempotency/internal, desc: "webhook uses only the public API, so that users can write their own equivalent"}
         contrib:
@@ -136,6 +138,13 @@ linters:
         - fmt.Fprint
         - fmt.Fprintf
         - fmt.Fprintln
+    forbidigo:
+      analyze-types: true
+      forbid:
+        - pattern: ^(fmt\.Print(|f|ln)|print|println)$
+          msg: only commands print to standard output
+        - pattern: ^logger\.Interface\.(Info|Warn|Error)$
+          msg: many loggers do not format their arguments, so use package logline
     thelper:
       test: {name: false}
       tb: {name: false}
@@ -159,6 +168,9 @@ linters:
       - path: ^tests/system/storm/ # The stress test uses weak randomness, and starts its own executable.
         linters: [gosec, goprintffuncname, musttag]
       - path: ^cmd/|^bench/|^examples/|^tests/system/storm/ # Commands print to standard output.
+        linters: [forbidigo]
+        text: standard output
+      - path: ^(internal/logline/logline|contrib/idempotencygrpc/log)\.go # These format the messages for GORM's logger.
         linters: [forbidigo]
       - path: ^tests/mutants/ # It runs go and git, and reads the repository's files.
         linters: [gosec]

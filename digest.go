@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -238,7 +239,7 @@ func (r *request) warnOfUnknownDigest(scheme string) {
 	if _, warned := r.plugin.warnedOfDigests.LoadOrStore(scheme, true); warned {
 		return
 	}
-	r.db.Logger.Warn(r.ctx, "idempotency: stored keys use the unknown digest %.128q, so their duplicates are replayed "+
+	logline.Warnf(r.ctx, r.db.Logger, "idempotency: stored keys use the unknown digest %.128q, so their duplicates are replayed "+
 		"without comparing payloads; add that digest to Config.Sources", scheme)
 }
 

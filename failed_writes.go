@@ -10,6 +10,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
@@ -165,13 +166,13 @@ func (c *call) warnOfFailedWrites(suspect suspectHandler) {
 		case !write.mayBeExpected:
 			descriptions = append(descriptions, write.description)
 		case c.plugin.warnings.First(write.description):
-			descriptions = append(descriptions, write.description+", which is logged only once")
+			descriptions = append(descriptions, write.description+", for which this process will name no later event")
 		}
 	}
 	if len(descriptions) == 0 {
 		return
 	}
-	c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: the handler of %s succeeded although a write failed (%s), "+
+	logline.Warnf(WithoutScope(c.ctx), c.db.Logger, "idempotency: the handler of %s succeeded although a write failed (%s), "+
 		"and a duplicate will not repeat that write; unless the handler has recovered, make it return the error, "+
 		"and see docs/reference/transactions.md#repairing-a-missing-write", suspect.events, strings.Join(descriptions, "; "))
 }

@@ -7,6 +7,7 @@ import (
 	"math"
 	"strings"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
@@ -70,7 +71,7 @@ func (c *call) warnOfLostUpdates() {
 	if checked := c.plugin.isolationChecked.Swap(c.scope.Pool, true); checked {
 		return
 	}
-	c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: deliveries run at READ COMMITTED, which allows lost updates and takes no gap locks, "+
+	logline.Warnf(WithoutScope(c.ctx), c.db.Logger, "idempotency: deliveries run at READ COMMITTED, which allows lost updates and takes no gap locks, "+
 		"unlike your other transactions, which have innodb_snapshot_isolation or are SERIALIZABLE; "+
 		"a handler that reads a row without FOR UPDATE and writes it back can overwrite a concurrent change; "+isolationAdvice)
 }
@@ -92,7 +93,7 @@ func (c *call) warnOfLockingRead(ctx context.Context) {
 	if level != "REPEATABLE READ" && level != "SERIALIZABLE" {
 		return
 	}
-	c.db.Logger.Warn(WithoutScope(ctx), "idempotency: the handler of %v made a locking read at READ COMMITTED, "+
+	logline.Warnf(WithoutScope(ctx), c.db.Logger, "idempotency: the handler of %v made a locking read at READ COMMITTED, "+
 		"but the connection's isolation level is %s; "+
 		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; "+isolationAdvice+
 		"; at REPEATABLE READ, take a row lock before any other read, or the reads after it can return old rows",

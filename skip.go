@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
@@ -156,7 +157,7 @@ func (c *call) AcknowledgeInnerSkip(skip error) bool {
 
 func (c *call) warnOfInnerSkip() {
 	if c.plugin.warnings.First("inner skip") {
-		c.db.Logger.Warn(WithoutScope(c.ctx), "idempotency: the handler of %v returned ErrSkip after an inner call did, "+
+		logline.Warnf(WithoutScope(c.ctx), c.db.Logger, "idempotency: the handler of %v returned ErrSkip after an inner call did, "+
 			"so the whole delivery is acknowledged, including any events that the handler has not reached; "+
 			"to skip one event, continue with the next when its call returns ErrSkip", c.scope.Key.Key)
 	}

@@ -9,6 +9,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -130,7 +131,7 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 		return nil, err
 	}
 	if config.Interval < minDuration {
-		db.Logger.Warn(db.Statement.Context, "idempotency: SweeperConfig.Interval is %v, so Run queries the database continuously; "+
+		logline.Warnf(db.Statement.Context, db.Logger, "idempotency: SweeperConfig.Interval is %v, so Run queries the database continuously; "+
 			"multiply a number by a unit, such as time.Minute", config.Interval)
 	}
 	db = db.Session(&gorm.Session{NewDB: true})
@@ -189,7 +190,7 @@ func (s *Sweeper) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		result, err := s.resume(ctx)
 		if err != nil && ctx.Err() == nil {
-			s.db.Logger.Error(ctx, "%s", err.Error())
+			logline.Errorf(ctx, s.db.Logger, "%s", err.Error())
 			sleep(ctx, jitter(afterFailure.next()))
 			continue
 		}
@@ -384,7 +385,7 @@ func (s *Sweeper) sweepFailures(ctx context.Context) (blocked bool) {
 			break
 		}
 	}
-	s.db.Logger.Warn(ctx, "idempotency: cannot sweep the failures table: %v", err)
+	logline.Warnf(ctx, s.db.Logger, "idempotency: cannot sweep the failures table: %v", err)
 	return false
 }
 

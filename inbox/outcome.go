@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -196,7 +197,7 @@ func (a *attempt) mismatchIn(err error) *idempotency.DigestMismatchError {
 func (a *attempt) expiryOfKey(claimedAt time.Time, retention time.Duration) time.Time {
 	key, err := a.lookUpKey()
 	if err != nil {
-		a.in.db.Logger.Warn(a.ctx, "inbox: a retry of %v will need --force, because its key could not be read: %v", a.due.Key, err)
+		logline.Warnf(a.ctx, a.in.db.Logger, "inbox: a retry of %v will need --force, because its key could not be read: %v", a.due.Key, err)
 		return claimedAt
 	}
 	expiry := claimedAt.Add(retention)
@@ -224,7 +225,7 @@ func (a *attempt) release() error {
 	defer cancel()
 	changed, err := a.in.messages.Release(ctx, a.in.executor(), a.due.DueMessage, a.reservedUntil)
 	if changed {
-		a.in.db.Logger.Warn(a.ctx, "inbox: %v was cancelled after Config.ShutdownTimeout, and is due again without using up an attempt", a.due.Key)
+		logline.Warnf(a.ctx, a.in.db.Logger, "inbox: %v was cancelled after Config.ShutdownTimeout, and is due again without using up an attempt", a.due.Key)
 	}
 	return err
 }
@@ -256,18 +257,18 @@ func (a *attempt) logFailure(next store.Schedule, failure outcome) {
 		if a.due.OrderingKey != "" && !failure.mismatched {
 			reason += "; it holds back the later messages of its ordering key"
 		}
-		log.Error(a.ctx, "inbox: %v is a dead letter after attempt %d: %s; run \"idempotency list --dead\"", a.due.Key, next.Attempts, reason)
+		logline.Errorf(a.ctx, log, "inbox: %v is a dead letter after attempt %d: %s; run \"idempotency list --dead\"", a.due.Key, next.Attempts, reason)
 		return
 	}
 	delay := max(next.RunAt.Sub(a.due.serverTime()), 0).Round(time.Millisecond)
 	switch {
 	case next.Attempts > a.due.Attempts:
-		log.Warn(a.ctx, "inbox: %v failed in attempt %d of %d, and is retried in %v: %s; run \"idempotency list --pending\"",
+		logline.Warnf(a.ctx, log, "inbox: %v failed in attempt %d of %d, and is retried in %v: %s; run \"idempotency list --pending\"",
 			a.due.Key, next.Attempts, a.in.config.MaxAttempts, delay, reason)
 	case failure.inFlight:
-		log.Info(a.ctx, "inbox: %v is in flight, and is retried in %v", a.due.Key, delay)
+		logline.Infof(a.ctx, log, "inbox: %v is in flight, and is retried in %v", a.due.Key, delay)
 	default:
-		log.Warn(a.ctx, "inbox: %v is retried in %v, without using up an attempt: %s", a.due.Key, delay, reason)
+		logline.Warnf(a.ctx, log, "inbox: %v is retried in %v, without using up an attempt: %s", a.due.Key, delay, reason)
 	}
 }
 

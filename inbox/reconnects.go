@@ -3,6 +3,8 @@ package inbox
 import (
 	"database/sql"
 	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 )
 
 // By default, database/sql keeps two idle connections. Workers return their connections between statements, so such a pool
@@ -53,7 +55,7 @@ func (d *dispatcher) watchPool() {
 	pool, hasStats := d.in.executor().Pool.(interface{ Stats() sql.DBStats })
 	if hasStats && d.reconnects.observe(pool.Stats(), time.Now()) {
 		d.in.canGroup.Store(false)
-		d.in.db.Logger.Warn(d.ctx, "inbox: the connection pool keeps closing and reopening connections, which slows the workers and the database; "+
+		logline.Warnf(d.ctx, d.in.db.Logger, "inbox: the connection pool keeps closing and reopening connections, which slows the workers and the database; "+
 			"on the *sql.DB from gormDB.DB(), raise SetMaxIdleConns to the number of connections that the workers and your other queries use together")
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 )
 
 // Accept returns a webhook endpoint that verifies each request like [Handler], passes the event to store, and responds
@@ -148,7 +149,7 @@ func (a *acceptor) save(r *http.Request, event Event) error {
 func (a *acceptor) warnOfRemovedValues(r *http.Request, stored Event) {
 	for _, part := range removedFromURL(r, stored) {
 		if a.warnings.first(part) { // The line omits the path, which may contain the secret.
-			a.db.Logger.Warn(r.Context(), "webhook: events of source %q are stored without the value of the %s, "+
+			logline.Warnf(r.Context(), a.db.Logger, "webhook: events of source %q are stored without the value of the %s, "+
 				"because its name suggests a secret; if the handler needs it, restore it in Sender.BeforeStore", a.sender.Source, part)
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 )
 
 // endpoint is the part that Handler, EventID and IdempotencyKey share. It processes deliveries, writes responses, and
@@ -46,14 +47,14 @@ func newWebhookEndpoint(db *gorm.DB, sender Sender) endpoint {
 		panic(err)
 	}
 	if warning != "" {
-		db.Logger.Warn(context.Background(), "%s", warning)
+		logline.Warnf(context.Background(), db.Logger, "%s", warning)
 	}
 	if sender.hasInvalidIgnore() && !sender.hasOwnDigest(config) { // A bare name works for a query or a form.
-		db.Logger.Warn(context.Background(), "webhook: Sender.Ignore of source %q has an invalid JSON Pointer, so JSON events fail: "+
+		logline.Warnf(context.Background(), db.Logger, "webhook: Sender.Ignore of source %q has an invalid JSON Pointer, so JSON events fail: "+
 			"got %q, want paths such as \"/data/attempt\"", sender.Source, sender.Ignore)
 	}
 	if sender.OrderingKey != nil {
-		db.Logger.Warn(context.Background(), "webhook: this endpoint of source %q ignores Sender.OrderingKey, so its events have no order; "+
+		logline.Warnf(context.Background(), db.Logger, "webhook: this endpoint of source %q ignores Sender.OrderingKey, so its events have no order; "+
 			"use Inbox.Webhook in package inbox", sender.Source)
 	}
 	return endpoint{
@@ -116,7 +117,7 @@ func (e endpoint) process(r *http.Request, d delivery, handle txFunc) (*idempote
 // writeReply responds to a request that is not an event.
 func (e endpoint) writeReply(w http.ResponseWriter, r *http.Request, reply *Reply) {
 	if reply.Warning != "" {
-		e.db.Logger.Warn(r.Context(), "%s: %s", logPrefix(r), reply.Warning)
+		logline.Warnf(r.Context(), e.db.Logger, "%s: %s", logPrefix(r), reply.Warning)
 	}
 	writeResponse(w, cmp.Or(reply.Status, http.StatusOK), reply.Header, reply.Body)
 }
@@ -184,13 +185,13 @@ func (e endpoint) logFailure(r *http.Request, event Event, status int, err error
 	isClientError := status/100 == 4
 	switch {
 	case errors.Is(err, idempotency.ErrInFlight) && !isBlockedClaim(err):
-		e.db.Logger.Info(ctx, "%s", line)
+		logline.Infof(ctx, e.db.Logger, "%s", line)
 	case disconnected && !e.logsDisconnects:
 		return
 	case isClientError:
-		e.db.Logger.Warn(ctx, "%s", line)
+		logline.Warnf(ctx, e.db.Logger, "%s", line)
 	default:
-		e.db.Logger.Error(ctx, "%s", line)
+		logline.Errorf(ctx, e.db.Logger, "%s", line)
 	}
 }
 
@@ -244,7 +245,7 @@ func (e endpoint) observe(ctx context.Context, observation idempotency.Observati
 	defer func() {
 		panicked := recover()
 		if panicked != nil {
-			e.db.Logger.Error(ctx, "webhook: Config.Observe panicked with a %T", panicked)
+			logline.Errorf(ctx, e.db.Logger, "webhook: Config.Observe panicked with a %T", panicked)
 		}
 	}()
 	e.config.Observe(ctx, observation)

@@ -9,6 +9,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 )
 
 // EventID returns middleware for an existing webhook endpoint. Each event is processed once. Duplicates skip the
@@ -139,13 +140,13 @@ func (h *eventHandler) serveHandshake(w http.ResponseWriter, r *http.Request) {
 func (h *eventHandler) serveReducedHandshake(w http.ResponseWriter, r *http.Request) {
 	reduceToHandshake(r)
 	if h.warnings.first("reduced handshake") {
-		h.db.Logger.Warn(r.Context(), "%s: query parameters were removed from an unsigned handshake for source %q: "+
+		logline.Warnf(r.Context(), h.db.Logger, "%s: query parameters were removed from an unsigned handshake for source %q: "+
 			"if the handler needs them, set Sender.Handshake, which keeps them", logPrefix(r), h.sender.Source)
 	}
 	forward(w, r, nil, h.next)
 }
 
 func (h *eventHandler) warnUnprotected(r *http.Request) {
-	h.db.Logger.Warn(r.Context(), "%s: a request for source %q has no event ID and is not deduplicated: "+
+	logline.Warnf(r.Context(), h.db.Logger, "%s: a request for source %q has no event ID and is not deduplicated: "+
 		"set Sender.RequestID if it is an event, or Sender.Handshake if it is not", logPrefix(r), h.sender.Source)
 }

@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 )
 
 const (
@@ -177,7 +178,7 @@ func (h *keyHandler) warnOfOtherSpelling(r *http.Request) {
 	if other == "" || h.settings.warnedOfSpelling.Swap(true) {
 		return
 	}
-	h.db.Logger.Warn(r.Context(), "%s: the request is not deduplicated, because it has the header %s instead of %s: "+
+	logline.Warnf(r.Context(), h.db.Logger, "%s: the request is not deduplicated, because it has the header %s instead of %s: "+
 		"change the client, or pass webhook.KeyHeader(%q)", logPrefix(r), other, h.settings.header, other)
 }
 

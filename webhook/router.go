@@ -6,6 +6,8 @@ import (
 	"net/http"
 	"runtime"
 	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 )
 
 // The middleware stores the response that the handler writes to its http.ResponseWriter. The usual adapters for
@@ -101,7 +103,7 @@ func (x *exchange) checkRouter(state *handlerState) error {
 	handlerDeferred := !x.response.touched && x.r.Context().Value(runKey{state: state}) != nil
 	if handlerDeferred {
 		// Only a panic keeps Fiber from running the handler. Fiber does not report the panic's value, so log it too.
-		x.handler.db.Logger.Error(x.r.Context(), "%s", errHandlerDeferred.Error())
+		logline.Errorf(x.r.Context(), x.handler.db.Logger, "%s", errHandlerDeferred.Error())
 		panic(errHandlerDeferred)
 	}
 	if x.response.bypassed() || x.response.leftToRouter() {

@@ -96,6 +96,7 @@ func (a *adapter) endsRoute(c *gin.Context) bool {
 // links db.WithContext(c) to the transaction.
 func (a *adapter) checkFallback(c *gin.Context) {
 	if !fallsBackToRequest(c) {
+		//nolint:forbidigo // The message needs no formatting.
 		a.db.Logger.Warn(c.Request.Context(), "idempotencygin: with Config.ContextOnly, db.WithContext(c) writes outside "+
 			"the transaction: set the engine's ContextWithFallback to true")
 	}

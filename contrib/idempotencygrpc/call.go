@@ -58,7 +58,7 @@ func (c *call) deliver(ctx context.Context, payload []byte) (*idempotency.Result
 	returned := false
 	defer func() {
 		if !returned {
-			c.db.Logger.Error(ctx, "%s: the handler panicked or called runtime.Goexit", c.logPrefix())
+			errorf(ctx, c.db.Logger, "%s: the handler panicked or called runtime.Goexit", c.logPrefix())
 		}
 	}()
 	result, err := idempotency.Do(c.db.WithContext(ctx), source, c.id, payload, c.runHandler, withRequestDigest)
@@ -122,7 +122,7 @@ func (c *call) replay(ctx context.Context, result *idempotency.Result) (any, err
 func (c *call) send(ctx context.Context, r response) any {
 	err := errors.Join(grpc.SetHeader(ctx, r.header), grpc.SetTrailer(ctx, r.trailer))
 	if err != nil && ctx.Err() == nil {
-		c.db.Logger.Warn(ctx, "%s: the response metadata was not sent: %v", c.logPrefix(), err)
+		warnf(ctx, c.db.Logger, "%s: the response metadata was not sent: %v", c.logPrefix(), err)
 	}
 	return r.message
 }

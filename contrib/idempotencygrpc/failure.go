@@ -30,7 +30,7 @@ func (c *call) observeRejection(ctx context.Context, err error) {
 	}
 	defer func() {
 		if panicked := recover(); panicked != nil {
-			c.db.Logger.Error(ctx, "idempotencygrpc: Config.Observe panicked with a %T", panicked)
+			errorf(ctx, c.db.Logger, "idempotencygrpc: Config.Observe panicked with a %T", panicked)
 		}
 	}()
 	c.observe(ctx, idempotency.Observation{Kind: idempotency.Refused, Source: source, EventID: c.id, Err: err})
@@ -45,7 +45,7 @@ func (c *call) fail(ctx context.Context, err error) error {
 	}
 	blockedClaim := code == codes.Aborted && idempotency.Transient(err) // Unlike a duplicate, it needs an operator.
 	if blockedClaim {
-		c.db.Logger.Error(ctx, "%s: returned %v: %v", c.logPrefix(), code, cause)
+		errorf(ctx, c.db.Logger, "%s: returned %v: %v", c.logPrefix(), code, cause)
 	} else {
 		c.logFailure(ctx, code, cause.Error())
 	}
@@ -124,7 +124,7 @@ func (unavailableError) GRPCStatus() *status.Status {
 // warnOfUnknownDeadline logs once that a handler got no grace period, although its client may have caused the timeout.
 func (c *call) warnOfUnknownDeadline(ctx context.Context) {
 	if c.work.endedByUnknownDeadline() && !c.warnedOfDeadline.Swap(true) {
-		c.db.Logger.Warn(ctx, "%s: the handler was stopped at a deadline that may be the client's, because other code has replaced "+
+		warnf(ctx, c.db.Logger, "%s: the handler was stopped at a deadline that may be the client's, because other code has replaced "+
 			"the call's grpc.ServerTransportStream: give the replacement a Context method that calls that of the original", c.logPrefix())
 	}
 }
@@ -144,12 +144,12 @@ func (c *call) logFailure(ctx context.Context, code codes.Code, cause string) {
 	case codes.Canceled:
 		return // The client knows that it cancelled its call.
 	case codes.Aborted:
-		c.db.Logger.Info(ctx, "%s", line)
+		infof(ctx, c.db.Logger, "%s", line)
 	case codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.PermissionDenied, codes.FailedPrecondition,
 		codes.OutOfRange, codes.Unauthenticated:
-		c.db.Logger.Warn(ctx, "%s", line)
+		warnf(ctx, c.db.Logger, "%s", line)
 	default:
-		c.db.Logger.Error(ctx, "%s", line)
+		errorf(ctx, c.db.Logger, "%s", line)
 	}
 }
 

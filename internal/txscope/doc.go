@@ -61,6 +61,6 @@
 //
 // # Imports
 //
-// The package may import GORM, its own subpackages, sharedtx, goroutine, store, mocked and the packages in sqlconn, but not
-// the root package or the store of a particular database.
+// The package may import GORM, its own subpackages, sharedtx, goroutine, store, mocked, logline and the packages in sqlconn,
+// but not the root package or the store of a particular database.
 package txscope

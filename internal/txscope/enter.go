@@ -6,6 +6,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -210,6 +211,6 @@ func WarnOfUnguardedQueries(db *gorm.DB, dialect store.Dialect) {
 		return
 	}
 	if warning := guard.UnguardedWarning(PoolOf(db), db); warning != "" {
-		db.Logger.Warn(Detach(db.Statement.Context), "%s", warning)
+		logline.Warnf(Detach(db.Statement.Context), db.Logger, "%s", warning)
 	}
 }

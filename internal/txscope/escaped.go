@@ -8,6 +8,7 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -86,7 +87,7 @@ func logEscapedWrite(ctx context.Context, log logger.Interface, warnings *Warnin
 	if !warnings.First(line) {
 		return
 	}
-	log.Warn(ctx, "idempotency: the write at %s ran outside the transaction of %v, so it survives a rollback, and a retry may repeat it; "+
+	logline.Warnf(ctx, log, "idempotency: the write at %s ran outside the transaction of %v, so it survives a rollback, and a retry may repeat it; "+
 		"use the handler's tx, or its context, tx.Statement.Context, with a handle on the handler's pool; "+
 		"if it belongs to other work, use a context from WithoutScope", line, key)
 }
@@ -104,7 +105,7 @@ func warnOfAmbiguousWrite(db *gorm.DB, op operation) {
 	}
 	line := gormconn.CallLine(gormconn.Callers())
 	if s.Warnings.First("ambiguous write") && s.Warnings.First(line) {
-		s.Logger.Warn(Detach(s.callerCtx), "idempotency: the write at %s runs outside the transaction of %v, because its context has values "+
+		logline.Warnf(Detach(s.callerCtx), s.Logger, "idempotency: the write at %s runs outside the transaction of %v, because its context has values "+
 			"and the delivery's has none; give it the handler's context, tx.Statement.Context, "+
 			"or pass the caller's context to the delivery with db.WithContext", line, s.Key.Key)
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
@@ -133,7 +134,7 @@ func (s *Scope) logDiscardedWrites() {
 		return
 	}
 	lines = lines[:min(len(lines), maxWriteSites)]
-	s.Logger.Warn(Detach(s.callerCtx), "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
+	logline.Warnf(Detach(s.callerCtx), s.Logger, "idempotency: the rollback of %v discarded writes at %s, which joined its transaction "+
 		"only because the handler started their goroutine; if they are the handler's work, give them its context, tx.Statement.Context; "+
 		"if they belong to other work, use WithoutScope or Config.ContextOnly", s.Key.Key, strings.Join(lines, ", "))
 }

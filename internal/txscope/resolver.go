@@ -3,6 +3,7 @@ package txscope
 import (
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
@@ -41,7 +42,7 @@ func (s *Scope) warnOfDefaultSource(db *gorm.DB) {
 	}
 	// The check runs only once, because it advances dbresolver's policy.
 	if s.Warnings.First("resolver source") && gormconn.HasSourceForAllTables(db) {
-		db.Logger.Warn(Detach(contextOf(db)), "idempotency: a read in a handler ran on one of dbresolver's Sources, "+
+		logline.Warnf(Detach(contextOf(db)), db.Logger, "idempotency: a read in a handler ran on one of dbresolver's Sources, "+
 			"so it did not see the handler's writes; %s", resolverAdvice)
 	}
 }

@@ -10,7 +10,7 @@
 //   - the write fails permanently, or exceeds statementTimeout;
 //   - the pool's queue is full.
 //
-// The package may import GORM, gormconn, mocked and package store, but no implementation of a store.
+// The package may import GORM, gormconn, logline, mocked and package store, but no implementation of a store.
 package failurelog
 
 import (

@@ -3,7 +3,7 @@
 //
 // Start with tx.go, which has one delivery from BEGIN to COMMIT, and statement.go, which has its SQL.
 //
-// The package may import packages store and canonjson, and the helpers under internal/store and internal/sqlconn. It
+// The package may import packages store, canonjson and logline, and the helpers under internal/store and internal/sqlconn. It
 // imports no driver.
 package postgres
 

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -95,14 +96,14 @@ func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
 	}
 
 	// These are warnings, because GORM's default level omits information. The first remains if the process is killed.
-	h.db.Logger.Warn(ctx, "idempotency web UI: %v: started", request)
+	logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: started", request)
 	result, err := h.run(ctx, request)
 	result.Action = request.action
 	result.Interrupted = err != nil
 	if err != nil {
-		h.db.Logger.Warn(ctx, "idempotency web UI: %v: stopped, changed=%d skipped=%d: %v", request, result.Changed, result.Skipped, err)
+		logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: stopped, changed=%d skipped=%d: %v", request, result.Changed, result.Skipped, err)
 	} else {
-		h.db.Logger.Warn(ctx, "idempotency web UI: %v: finished, changed=%d skipped=%d", request, result.Changed, result.Skipped)
+		logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: finished, changed=%d skipped=%d", request, result.Changed, result.Skipped)
 	}
 	var rejection *requestError
 	if errors.As(err, &rejection) {

@@ -1,6 +1,6 @@
 // Package webui implements the web UI of package tickets and of the "idempotency serve" command.
 //
-// It may import the root package, triage, sanitize and package store, but no implementation of a store.
+// It may import the root package, triage, sanitize, logline and package store, but no implementation of a store.
 package webui
 
 import (
@@ -13,6 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -77,7 +78,7 @@ func (h handler) denyAction(w http.ResponseWriter, r *http.Request) {
 			"(nginx: proxy_set_header Host $http_host)."
 	}
 	ctx := r.Context()
-	h.db.Logger.Warn(ctx, "idempotency web UI: denied an action, origin=%.200q host=%.200q remote=%q: %s",
+	logline.Warnf(ctx, h.db.Logger, "idempotency web UI: denied an action, origin=%.200q host=%.200q remote=%q: %s",
 		r.Header.Get("Origin"), r.Host, r.RemoteAddr, cause)
 	h.renderError(ctx, w, h.newPage(ctx), "Action denied", &requestError{status: http.StatusForbidden, message: cause})
 }
@@ -131,7 +132,7 @@ func (h handler) renderError(ctx context.Context, w http.ResponseWriter, p *page
 		h.render(ctx, w, mistake.status, p)
 		return
 	}
-	h.db.Logger.Error(ctx, "idempotency web UI: %v", err)
+	logline.Errorf(ctx, h.db.Logger, "idempotency web UI: %v", err)
 	p.Problem = &problem{Title: title, Message: describeError(err)}
 	h.render(ctx, w, http.StatusInternalServerError, p)
 }

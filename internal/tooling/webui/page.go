@@ -10,6 +10,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -244,7 +245,7 @@ func (p *page) loadOverview(ctx context.Context) error {
 	if err != nil { // A large burst can make the query time out, just when the findings are needed.
 		counts = store.HourlyCounts{}
 		p.ChartProblem = "The processed events could not be counted. See the server log for details."
-		p.db.Logger.Warn(ctx, "idempotency web UI: chart: %v", err)
+		logline.Warnf(ctx, p.db.Logger, "idempotency web UI: chart: %v", err)
 	}
 	p.Chart = newChart(counts, p.Now)
 
@@ -264,7 +265,7 @@ func (p *page) loadOverview(ctx context.Context) error {
 	p.Report, err = p.triage.Inspect(ctx)
 	if err != nil {
 		p.ReportProblem = "The health check could not run, so the numbers of unprocessed events are unknown. See the server log for details."
-		p.db.Logger.Warn(ctx, "idempotency web UI: health check: %v", err)
+		logline.Warnf(ctx, p.db.Logger, "idempotency web UI: health check: %v", err)
 		return nil
 	}
 	if p.RetentionUnknown {

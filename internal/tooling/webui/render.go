@@ -12,6 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
@@ -60,7 +61,7 @@ var contentSecurityPolicy = func() string {
 func (h handler) render(ctx context.Context, w http.ResponseWriter, status int, p *page) {
 	var body bytes.Buffer
 	if err := pageTemplate.Execute(&body, p); err != nil {
-		h.db.Logger.Error(ctx, "idempotency web UI: render the page: %v", err)
+		logline.Errorf(ctx, h.db.Logger, "idempotency web UI: render the page: %v", err)
 		http.Error(w, http.StatusText(http.StatusInternalServerError), http.StatusInternalServerError)
 		return
 	}

@@ -2,7 +2,7 @@
 // works. It also follows the manual's ways to install the CLI, and measures what the root module makes an application
 // download. The project's URL is mapped to a temporary repository, so the tests never contact GitHub.
 //
-// It may import only the standard library.
+// It may import only the standard library and testpg.
 package install
 
 import (
