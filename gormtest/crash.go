@@ -25,7 +25,7 @@ const firstCrashedEvent = 2
 // after the server has executed it, so that the reply is lost. This includes a COMMIT with an unknown outcome. Each
 // crash uses a new event, which is then redelivered. Pings are not interrupted. The test passes if:
 //
-//   - a delivery writes before it reports success: it calls Idempotent or Do, or stores the event, as the inbox does;
+//   - a delivery writes before it reports success: it calls Idempotent or Do, or stores the event for a worker;
 //   - the interrupted delivery returned an error, or committed a key;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
 //   - the events change a row or store a response with Respond, or [WithoutRows] is set;
@@ -46,8 +46,16 @@ const firstCrashedEvent = 2
 //   - A handler's branches share their crashes. To test each of them fully, call CrashPoints once for each kind of event.
 //   - Likewise, a request that a cache sometimes skips can take the crashes of a similar one, but not of the commit.
 //   - A batch can be split after a crash. If its handler updates one row for all events, pass that table to [WithExempt].
-//   - If a delivery stores its event and starts a worker, pass the inbox table to [WithExempt]. A crash can hit that worker
-//     just before the delivery returns, which fails the test. To prevent that, let the worker wait until ctx is done.
+//
+// # Endpoints with an inbox
+//
+// Each event must be processed, so an endpoint that only stores it needs a worker. Pass the inbox table to [WithExempt],
+// and start the worker like this at the end of deliver. The crashes then test the endpoint, and not the worker.
+//
+//	go func() { // CrashPoints waits only for goroutines that run your own code, unlike "go in.RunOnce(ctx)".
+//		<-ctx.Done() // Otherwise a crash can hit the worker before deliver returns, which fails the test.
+//		_ = in.RunOnce(context.WithoutCancel(ctx))
+//	}()
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
 	c := &crashTest{harness: newHarness(t, db, deliver, opts)}

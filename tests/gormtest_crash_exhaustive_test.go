@@ -263,6 +263,7 @@ func TestCrashPointsFailsIfOnlyTheFirstEventUsesItsHandle(t *testing.T) {
 	})
 }
 
+// The worker starts as the documentation of CrashPoints shows.
 func TestCrashPointsAcceptsAnEndpointThatStoresAndStartsAWorker(t *testing.T) {
 	t.Parallel()
 	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
@@ -275,7 +276,7 @@ func TestCrashPointsAcceptsAnEndpointThatStoresAndStartsAWorker(t *testing.T) {
 			return nil, err
 		}
 		go func() {
-			<-ctx.Done() // See the limitations of CrashPoints.
+			<-ctx.Done()
 			_ = in.RunOnce(context.WithoutCancel(ctx))
 		}()
 		return "accepted", nil
