@@ -118,9 +118,14 @@ func (l *lexer) skipModifiers(verb token) {
 	if l.accept("OR") {
 		l.next() // This is a conflict resolution, such as ABORT.
 	}
-	modifiers := []string{"IGNORE", "LOW_PRIORITY", "HIGH_PRIORITY"}
-	if verb.is("INSERT", "REPLACE", "DELETE") {
-		modifiers = append(modifiers, "DELAYED", "QUICK") // After any other verb, such a word is the table.
+	var modifiers []string // After any other verb, such a word can be the table.
+	switch {
+	case verb.is("INSERT", "REPLACE"):
+		modifiers = []string{"LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "IGNORE"}
+	case verb.is("UPDATE"):
+		modifiers = []string{"LOW_PRIORITY", "IGNORE"}
+	case verb.is("DELETE"):
+		modifiers = []string{"LOW_PRIORITY", "QUICK", "IGNORE"}
 	}
 	for l.accept(modifiers...) {
 	}

@@ -143,6 +143,8 @@ func TestWrittenTable(t *testing.T) {
 			"REPLACE LOW_PRIORITY `orders` SET a = 1", "INSERT HIGH_PRIORITY IGNORE INTO orders", "INSERT DELAYED INTO orders",
 			"DELETE LOW_PRIORITY QUICK IGNORE FROM orders",
 		},
+		"high_priority": {"UPDATE high_priority SET a = 1"},
+		"quick":         {"INSERT quick VALUES (1)"},
 		"delayed":       {"UPDATE delayed SET a = 1", "TRUNCATE delayed", "INSERT INTO delayed"},
 		"public.orders": {"INSERT INTO public.orders VALUES (1)", `UPDATE "public" . "orders" SET a = 1`},
 		`Or"ders`:       {`DELETE FROM "Or""ders"`},
