@@ -107,8 +107,9 @@ func (c *crashTest) deliverBaseline() {
 	c.requireReplay(1, response)
 	c.requireSomeChange(response)
 
-	// A write in the key's transaction commits with the key, whether or not a crash tests it.
-	wroteOutside := slices.ContainsFunc(firstChanges, func(row change) bool { return row.kind().outsideClaimTx })
+	// A write before the claim is repeated by a retry, and one in the key's transaction commits with the key.
+	sinceClaim := firstChanges[slices.IndexFunc(firstChanges, change.isClaim):]
+	wroteOutside := slices.ContainsFunc(sinceClaim, func(row change) bool { return row.kind().outsideClaimTx })
 	onlyFirstWrote := c.changedRows == firstRows
 	responded := c.countKeys(hasSuccessStatus) > firstResponses
 	if wroteOutside && onlyFirstWrote && !responded && !c.allowNoChanges {
@@ -124,14 +125,17 @@ func (c *crashTest) deliverBaseline() {
 // goroutine that no crash reaches. The write need not be the claim, because an endpoint may store the event for a worker.
 func (c *crashTest) requireWriteBeforeSuccess() {
 	c.t.Helper()
+	syntax := c.dialect.syntax()
 	mayWrite := func(r request) bool {
 		text := r.statement.Text
-		return !c.isTxControl(text) && !c.dialect.syntax().ChangesNothing(text)
+		callsFunction := syntax.IsRead(text) && !syntax.ChangesNothing(text)
+		return r.kind.inClaimTx || syntax.ModifiesRows(text) || callsFunction
 	}
 	if !slices.ContainsFunc(c.coverage.required, mayWrite) {
-		c.t.Fatalf("gormtest: a delivery succeeded before it sent any write, so a crash would lose its event\n" +
+		c.t.Fatalf("gormtest: a delivery succeeded before it sent any write on the test's handle, so a crash can lose its event\n" +
 			"report success only after Idempotent, Do or Inbox.Add has returned, not after starting a goroutine that calls it\n" +
-			"if the code already does, pass it the db argument of your Deliver function for every event")
+			"if the code already does, pass it the db argument of your Deliver function for every event\n" +
+			"if it stores the event elsewhere, such as in a queue, test the function that consumes it instead")
 	}
 }
 

@@ -160,17 +160,15 @@ func (r *Recorder) isHarmless(s Statement) bool {
 		host, _, _ := strings.Cut(hostPort, ":")
 		return r.isExempt(hostPort) || r.isExempt(host)
 	}
+	syntax := r.dialect.syntax()
 	switch {
 	case strings.Contains(s.Text, r.keyTable): // Another delivery is claiming its key.
 		return true
-	case r.isTxControl(s.Text), r.dialect.syntax().IsRead(s.Text):
+	case s.Text == textBegin, s.Text == textCommit, s.Text == textRollback:
+		return true
+	case syntax.IsRead(s.Text), syntax.IsSavepoint(s.Text):
 		return true
 	default:
 		return r.isExempt(sqltext.WrittenTable(s.Text))
 	}
-}
-
-// isTxControl reports whether a statement only begins or ends a transaction or a savepoint.
-func (r *Recorder) isTxControl(text string) bool {
-	return text == textBegin || text == textCommit || text == textRollback || r.dialect.syntax().IsSavepoint(text)
 }

@@ -222,6 +222,12 @@ func TestCrashPointsAcceptsEventsThatShareARow(t *testing.T) {
 		"FirstOrCreate": inHandler(func(tx *gorm.DB) error { return tx.FirstOrCreate(&wallet{}, wallet{ID: 3}).Error }),
 		"conditional":   inHandler(creditOnceConditionally),
 		"status check":  inHandler(creditOnce),
+		"created before the call": func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+			if err := db.Clauses(clause.OnConflict{DoNothing: true}).Create(&wallet{ID: 3}).Error; err != nil {
+				return nil, err
+			}
+			return inHandler(activateWallet)(ctx, db, event)
+		},
 		"rejection": handling(func(tx *gorm.DB, event int) error {
 			if event > 0 {
 				return idempotency.Respond(tx, 422, "already paid")
@@ -240,8 +246,9 @@ func TestReadsDoNotExcuseAnEarlyAcknowledgement(t *testing.T) {
 	t.Parallel()
 	inTransaction := func(db *gorm.DB) error { return db.Transaction(readWallet) }
 	inNestedTransaction := func(db *gorm.DB) error { return db.Transaction(inTransaction) }
+	withLock := func(db *gorm.DB) error { return readWallet(db.Clauses(forUpdate)) }
 	testdb.Each(t, func(t *testing.T) {
-		for _, before := range []func(*gorm.DB) error{noopHandler, inTransaction, inNestedTransaction} {
+		for _, before := range []func(*gorm.DB) error{noopHandler, inTransaction, inNestedTransaction, withLock} {
 			runCrashPoints(t, creditsInBackground(before)).assertFailure(t, earlyAcknowledgementFailure)
 		}
 	})
