@@ -15,6 +15,10 @@ type rowJournalSQL struct {
 	// columnsQuery lists the columns of the table that its parameter names.
 	columnsQuery string
 
+	// columnChanged is the format of a trigger's condition that a column has changed. It compares bytes, because a
+	// collation may treat "a" and "A" as equal.
+	columnChanged string
+
 	// idType is the column type of an entry's id, and nextID is an expression for an ascending value of it.
 	idType, nextID string
 
@@ -109,9 +113,7 @@ func (b *rowJournalBuilder) watchUserTable(table string) error {
 	}
 	var columnChanged []string
 	for _, column := range columns {
-		// Values are compared as bytes, because a collation may treat "a" and "A" as equal.
-		comparison := fmt.Sprintf("HEX(QUOTE(OLD.%[1]s)) <> HEX(QUOTE(NEW.%[1]s))", b.recorder.dialect.quoteIdent(column))
-		columnChanged = append(columnChanged, comparison)
+		columnChanged = append(columnChanged, fmt.Sprintf(b.sql.columnChanged, b.recorder.dialect.quoteIdent(column)))
 	}
 	quoted := b.recorder.dialect.quoteIdent(table)
 	return b.createTriggers(

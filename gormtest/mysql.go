@@ -37,10 +37,11 @@ func (mysqlDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
 	return createRowJournal(r, db, rowJournalSQL{
 		tablesQuery: "SELECT TABLE_NAME FROM information_schema.TABLES " +
 			"WHERE TABLE_SCHEMA = DATABASE() AND TABLE_TYPE NOT IN ('VIEW', 'SEQUENCE')",
-		columnsQuery: "SELECT COLUMN_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?",
-		idType:       "BIGINT UNSIGNED",
-		nextID:       "UUID_SHORT()",
-		connectionID: "CONNECTION_ID()",
+		columnsQuery:  "SELECT COLUMN_NAME FROM information_schema.COLUMNS WHERE TABLE_SCHEMA = DATABASE() AND TABLE_NAME = ?",
+		columnChanged: "NOT (CAST(OLD.%[1]s AS BINARY) <=> CAST(NEW.%[1]s AS BINARY))",
+		idType:        "BIGINT UNSIGNED",
+		nextID:        "UUID_SHORT()",
+		connectionID:  "CONNECTION_ID()",
 	})
 }
 

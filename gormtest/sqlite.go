@@ -30,10 +30,11 @@ func (sqliteDialect) canOverlapHandlers(*Recorder) bool { return false }
 
 func (sqliteDialect) createJournal(r *Recorder, db *gorm.DB) (journal, error) {
 	return createRowJournal(r, db, rowJournalSQL{
-		tablesQuery:  "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND name NOT GLOB 'sqlite_*'",
-		columnsQuery: "SELECT name FROM pragma_table_info(?)",
-		idType:       "INTEGER",
-		nextID:       "NULL", // SQLite assigns the next rowid.
-		connectionID: "0",    // There is only one writer at a time.
+		tablesQuery:   "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND name NOT GLOB 'sqlite_*'",
+		columnsQuery:  "SELECT name FROM pragma_table_info(?)",
+		columnChanged: "HEX(QUOTE(OLD.%[1]s)) <> HEX(QUOTE(NEW.%[1]s))",
+		idType:        "INTEGER",
+		nextID:        "NULL", // SQLite assigns the next rowid.
+		connectionID:  "0",    // There is only one writer at a time.
 	})
 }

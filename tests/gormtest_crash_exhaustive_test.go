@@ -296,3 +296,33 @@ func TestCrashPointsAcceptsAnEndpointThatStoresAndStartsAWorker(t *testing.T) {
 		}).assertLog(t, "tested [1-9][0-9]* crash points")
 	})
 }
+
+// The tools compare each column of an updated row. MySQL cannot convert arbitrary bytes to text for that.
+func TestCrashPointsSeesAChangeInAnyKindOfColumn(t *testing.T) {
+	t.Parallel()
+	const create = `CREATE TABLE things (id binary(2) PRIMARY KEY, bytes blob, name text, flags bit(8), doc json, place point,
+		amount double, kind enum('a', 'b'), seen datetime(6))`
+	const insert = `INSERT INTO things VALUES (x'e3b0', x'fe', 'tea', 254, '{}', POINT(0.1, 1), 0.1, 'a', NULL)`
+	testdb.Each(t, func(t *testing.T) {
+		for assignment, changes := range map[string]bool{
+			"bytes = x'ff'":         true,
+			"bytes = NULL":          true,
+			"name = 'TEA'":          true,
+			"name = 'tea '":         true,
+			"place = POINT(0.1, 2)": true,
+			"seen = '2000-01-01'":   true,
+			"bytes = x'fe'":         false,
+		} {
+			db := openDB(t, dbOptions{})
+			mustExec(t, db, create)
+			mustExec(t, db, insert)
+			update := func(tx *gorm.DB) error { return tx.Exec("UPDATE things SET " + assignment).Error }
+			outcome := runTool(t, func(t testing.TB) { gormtest.CrashPoints(t, db, inHandler(update), gormtest.WithTimeout(longTimeout)) })
+			if changes {
+				outcome.assertLog(t, "event 0 changed rows in things, but event 1 did not")
+			} else {
+				outcome.assertFailure(t, "no event changed a row")
+			}
+		}
+	}, testdb.MySQL)
+}
