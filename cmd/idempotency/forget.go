@@ -27,8 +27,9 @@ A deleted key cannot be restored.
 
 ID must be the exact stored ID, as printed by "idempotency show".
 
-An event that failed has no key, and needs only a redelivery, or
-"idempotency retry" if it is a dead letter.`,
+An event whose handler failed has no key to forget. Have it redelivered, or use
+"idempotency retry" if it is a dead letter. But if it was rejected for a
+different payload, the key of the first payload rejects every redelivery too.`,
 		Example: `  idempotency forget stripe evt_1Nv0FGQ9RKHgCVdK
 
   # In a script, with an ID that starts with a dash

@@ -22,7 +22,8 @@ Each event is processed once, even if it is retried twice or redelivered. If it
 has several payloads, processing one deletes the dead letters of the others.
 
 An event that failed outside the inbox has no stored payload. Have its webhook
-provider, queue or client send the event again.
+provider, queue or client send the event again. That does not help if it was
+rejected for a different payload, because its ID is already processed.
 
 A message is skipped if its idempotency key may have expired, because its event
 could be processed twice. Check that it was never processed, and pass --force.
@@ -36,9 +37,9 @@ also covers the expired messages that it holds back.
 run first. Use it if the event needs one that arrived after it. It rejects a
 running event, even with --force.
 
-A webhook that was stored without its ordering key is retried without order. If
-a redelivery with the key is in the inbox, only a retry by ID includes the dead
-letter without the key.
+A webhook that was stored without its ordering key is retried without order.
+It is skipped if the inbox also has a redelivery of that event with the ordering
+key, unless you retry it by its ID.
 
 If the workers are slower than --rate, new messages of the same source wait
 behind the retried ones. To change the rate of an earlier retry, repeat it.
