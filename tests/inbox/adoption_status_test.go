@@ -131,3 +131,9 @@ func TestStatusRecipeStopsAnotherEvent(t *testing.T) {
 		r.requirePayment("paid", 1)
 	}, testdb.RowLocks)
 }
+
+// finishPayment is a conditional UPDATE. It returns false unless the payment was pending.
+func finishPayment(tx *gorm.DB, id, status string) (bool, error) {
+	update := tx.Model(&Payment{}).Where("id = ? AND status = ?", id, "pending").Update("status", status)
+	return update.RowsAffected == 1, update.Error
+}
