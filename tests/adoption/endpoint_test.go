@@ -1,0 +1,118 @@
+//go:build exhaustive
+
+package adoption
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+var ErrSoldOut = errors.New("sold out")
+
+// Shop keeps its stock as the balance of wallet 1, and its orders as guests.
+type Shop struct{ gormDB *gorm.DB }
+
+func (s *Shop) PlaceOrder(ctx context.Context, body []byte) (Guest, error) {
+	db := s.gormDB.WithContext(ctx)
+	inStock, err := withdraw(db, 1, 1)
+	if err != nil {
+		return Guest{}, err
+	}
+	if !inStock {
+		return Guest{}, ErrSoldOut
+	}
+	order := Guest{Email: string(body)}
+	err = db.Create(&order).Error
+	return order, err
+}
+
+// Server is the shop's API. Its constructor starts a goroutine, as that of a worker pool would.
+type Server struct {
+	shop          *Shop
+	stop, stopped chan struct{}
+}
+
+func NewServer(gormDB *gorm.DB) *Server {
+	s := &Server{shop: &Shop{gormDB: gormDB}, stop: make(chan struct{}), stopped: make(chan struct{})}
+	go func() {
+		defer close(s.stopped)
+		<-s.stop
+	}()
+	return s
+}
+
+func (s *Server) Close() {
+	close(s.stop)
+	<-s.stopped
+}
+
+func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	body, _ := io.ReadAll(r.Body)
+	serveOrder(w, r, s.shop.gormDB, s.shop, r.Header.Get("Idempotency-Key"), body)
+}
+
+func newOrder(key, body string) *http.Request {
+	request := httptest.NewRequest(http.MethodPost, "/orders", strings.NewReader(body))
+	request.Header.Set("Idempotency-Key", key)
+	return request
+}
+
+func TestEndpointSendsItsStoredResponse(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := newDatabase(t)
+		d.reset("UPDATE wallets SET balance = 1")
+		server := NewServer(newApplication(t, d, sql.LevelDefault).gormDB)
+		defer server.Close()
+		expect := func(key, body string, wantStatus int, wantBody string) {
+			t.Helper()
+			response := httptest.NewRecorder()
+			server.ServeHTTP(response, newOrder(key, body))
+			isJSON := strings.Contains(response.Header().Get("Content-Type"), "json")
+			if response.Code != wantStatus || !isJSON || !strings.Contains(response.Body.String(), wantBody) {
+				t.Errorf("key %q: got %d %v %s, want %d with %s", key, response.Code, response.Header(), response.Body, wantStatus, wantBody)
+			}
+		}
+
+		expect("first", "ann", http.StatusCreated, `{"ID":1,"Email":"ann"}`)
+		expect("second", "bob", http.StatusUnprocessableEntity, `"sold out"`)
+
+		requireNoError(t, credit(d.observer, 1, 5)) // New stock must not change a stored response.
+		expect("first", "ann", http.StatusCreated, `{"ID":1,"Email":"ann"}`)
+		expect("second", "bob", http.StatusUnprocessableEntity, `"sold out"`)
+		expect("", "eve", http.StatusBadRequest, `"status":400`)
+		if stock, orders := d.number(balance), d.number(customers); stock != 5 || orders != 1 {
+			t.Errorf("got stock %d and %d orders, want 5 and 1", stock, orders)
+		}
+	})
+}
+
+func TestEndpointPassesTheCrashAndConcurrencyTests(t *testing.T) {
+	t.Parallel()
+	deliver := newDeliver(func(event int) *http.Request { return newOrder(fmt.Sprint("key_", event), "ann") })
+	testdb.Each(t, func(t *testing.T) {
+		open := func() *gorm.DB {
+			d := newDatabase(t)
+			d.reset("UPDATE wallets SET balance = 100")
+			gormDB := newApplication(t, d, sql.LevelDefault).gormDB
+			pool, err := gormDB.DB()
+			requireNoError(t, err)
+			pool.SetMaxOpenConns(10)
+			return gormDB
+		}
+		gormtest.CrashPoints(t, open(), deliver)
+		gormtest.Hammer(t, open(), deliver)
+	})
+}
