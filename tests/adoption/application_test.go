@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/clause"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -33,6 +34,7 @@ type Entry struct {
 	WalletID uint
 	Wallet   *Wallet // creates the foreign key
 	Balance  int64
+	Exported bool
 }
 
 type Payment struct {
@@ -71,8 +73,13 @@ type InvoiceLock struct{ ID uint }
 // Email is one that has been sent.
 type Email struct{ ID uint }
 
+// Charge is one that a bank has made. The bank ignores a second request with the same key.
+type Charge struct {
+	Key string `gorm:"primaryKey;size:191"`
+}
+
 // models lists each parent before its children.
-var models = []any{&Wallet{}, &Entry{}, &Payment{}, &Customer{}, &Guest{}, &Invoice{}, &InvoiceLock{}, &Email{}}
+var models = []any{&Wallet{}, &Entry{}, &Payment{}, &Customer{}, &Guest{}, &Invoice{}, &InvoiceLock{}, &Email{}, &Charge{}}
 
 // database is the database of one test.
 type database struct {
@@ -155,10 +162,15 @@ type Mailer interface {
 
 func (d *database) Send(context.Context, string) error { return d.observer.Create(&Email{}).Error }
 
+func (d *database) charge(key string) error {
+	return d.observer.Clauses(clause.OnConflict{DoNothing: true}).Create(&Charge{Key: key}).Error
+}
+
 // application is what the requests of one process share.
 type application struct {
 	gormDB *gorm.DB
 	mailer Mailer
+	charge func(key string) error
 	outbox *inbox.Inbox
 
 	mutexes [2]mutex
@@ -170,7 +182,7 @@ type application struct {
 
 func newApplication(t *testing.T, d *database, isolation sql.IsolationLevel) *application {
 	t.Helper()
-	app := &application{gormDB: openPool(t, d.dsn), mailer: d, jobs: make(chan func())}
+	app := &application{gormDB: openPool(t, d.dsn), mailer: d, charge: d.charge, jobs: make(chan func())}
 	requireNoError(t, app.gormDB.Use(idempotency.New(idempotency.Config{Isolation: isolation})))
 
 	var err error

@@ -40,6 +40,9 @@ type program struct {
 	deliver   func(r *request, handler func(*gorm.DB) error) error
 	isolation sql.IsolationLevel
 
+	// afterwards runs unwrapped, once both requests have ended.
+	afterwards store
+
 	// pairings defaults to twoHandlers and handlerAndUnwrapped.
 	pairings []pairing
 	needs    []testdb.Capability
@@ -77,6 +80,7 @@ type request struct {
 	number  int // 0 or 1
 	wrapped bool
 	eventID string
+	options []idempotency.Option
 
 	// ctx is the handler's context while a handler runs.
 	ctx context.Context
@@ -141,7 +145,7 @@ func (r *request) run(p program) {
 }
 
 func deliverPlainly(r *request, handler func(*gorm.DB) error) error {
-	_, err := idempotency.Wrap(r.db()).Idempotent("shop", r.eventID, nil, handler)
+	_, err := idempotency.Wrap(r.db()).Idempotent("shop", r.eventID, nil, handler, r.options...)
 	return err
 }
 
@@ -322,6 +326,9 @@ func (tr *trial) judge(err error) (_ fault, details string) {
 		return otherError, err.Error()
 	}
 	requireNoError(tr.t, tr.app.outbox.RunOnce(tr.t.Context()))
+	if afterwards := tr.program.afterwards; afterwards != nil {
+		requireNoError(tr.t, afterwards(tr.app.gormDB, tr.newRequest(tr.t.Context(), 0, false)))
+	}
 	for query, want := range tr.scenario.totals {
 		if got := tr.number(query); got != want {
 			return wrongTotals, fmt.Sprintf("%s: got %d, want %d", query, got, want)

@@ -64,6 +64,9 @@ func rename(tx *gorm.DB, id uint, name string) error {
 
 // findOrCreateCustomer needs a unique index on email. Merge any duplicate rows before you add it.
 func findOrCreateCustomer(tx *gorm.DB, email string) (customer Customer, err error) {
+	if found := tx.Limit(1).Find(&customer, "email = ?", email); found.Error != nil || found.RowsAffected == 1 {
+		return customer, found.Error
+	}
 	if err := tx.Clauses(clause.OnConflict{DoNothing: true}).Create(&Customer{Email: email}).Error; err != nil {
 		return customer, err
 	}

@@ -8,6 +8,8 @@ import (
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/clause"
+
+	"github.com/gorm-idempotency/idempotency"
 )
 
 // This file has existing code without a remedy. Unless a function says otherwise, it uses wallet 1, and amounts of 10.
@@ -36,6 +38,18 @@ func runStores(db *gorm.DB, r *request, stores []store) error {
 		}
 	}
 	return nil
+}
+
+// sequence combines stores into one.
+func sequence(stores ...store) store {
+	return func(db *gorm.DB, r *request) error { return runStores(db, r, stores) }
+}
+
+// underMutex holds a plain mutex while stores run.
+func underMutex(stores ...store) store {
+	return func(db *gorm.DB, r *request) error {
+		return r.withMutex(&r.mutexes[0], func() error { return runStores(db, r, stores) })
+	}
 }
 
 // either gives the two requests different stores.
@@ -111,6 +125,14 @@ func insertPayment(db *gorm.DB, r *request) error {
 
 func (r *request) paymentID() string { return fmt.Sprint("new_", r.number) }
 
+func firstOrCreatePayment(db *gorm.DB, r *request) error {
+	return db.Attrs(Payment{ID: r.paymentID()}).FirstOrCreate(&Payment{}, Payment{WalletID: 1}).Error
+}
+
+func insertPaymentUnlessPresent(db *gorm.DB, _ *request) error {
+	return db.Clauses(clause.OnConflict{DoNothing: true}).Create(&Payment{ID: "pay_1", WalletID: 1}).Error
+}
+
 // insertOnlyPayment enforces a limit of one payment for each wallet.
 func insertOnlyPayment(db *gorm.DB, r *request) error {
 	var count int64
@@ -183,12 +205,52 @@ func replacePayments(db *gorm.DB, r *request) error {
 	return errors.Join(db.Where("wallet_id = 1").Delete(&Payment{}).Error, insertPayment(db, r))
 }
 
-// transfer moves money from wallet 1 to wallet 2 in one request, and back in the other.
+// transfer moves 10 from wallet 1 to wallet 2 in one request, and 3 back in the other.
 func transfer(db *gorm.DB, r *request) error {
 	from := uint(1 + r.number)
 	to := uint(2 - r.number)
-	if err := credit(db, from, -10); err != nil {
+	amount := []int64{10, 3}[r.number]
+	if err := credit(db, from, -amount); err != nil {
 		return err
 	}
-	return credit(db, to, 10)
+	return credit(db, to, amount)
+}
+
+// refund changes the payment, and adds an entry. It does not change the wallet.
+func refund(db *gorm.DB, _ *request) error {
+	if err := db.Model(&Payment{ID: "pay_1"}).Update("amount", 0).Error; err != nil {
+		return err
+	}
+	return db.Create(&Entry{WalletID: 1}).Error
+}
+
+func insertEntry(db *gorm.DB, _ *request) error { return db.Create(&Entry{WalletID: 1}).Error }
+
+// exportAfterCursor sends an email for each new entry. Its cursor is the balance of wallet 2.
+func exportAfterCursor(db *gorm.DB, r *request) error {
+	var found []Entry
+	err := db.Where("id > (SELECT balance FROM wallets WHERE id = 2)").Order("id").Find(&found).Error
+	for _, entry := range found {
+		err = errors.Join(err, r.mailer.Send(r.ctx, ""), db.Model(&Wallet{ID: 2}).Update("balance", entry.ID).Error)
+	}
+	return err
+}
+
+// cache returns a handle for the cached balance of wallet 1, which is the balance of wallet 2. No transaction covers it.
+func (r *request) cache() *gorm.DB {
+	return r.gormDB.WithContext(idempotency.WithoutScope(r.ctx)).Model(&Wallet{ID: 2})
+}
+
+func fillCache(db *gorm.DB, r *request) error {
+	return r.withMutex(&r.mutexes[0], func() error {
+		var wallet Wallet
+		if err := db.Take(&wallet, 1).Error; err != nil {
+			return err
+		}
+		return r.cache().Update("balance", wallet.Balance).Error
+	})
+}
+
+func clearCache(_ *gorm.DB, r *request) error {
+	return r.withMutex(&r.mutexes[0], func() error { return r.cache().Update("balance", 0).Error })
 }

@@ -43,6 +43,7 @@ func TestReleasedMessagesLinkToExistingPages(t *testing.T) {
 func TestReleasedGodocLinksToExistingHeadings(t *testing.T) {
 	t.Parallel()
 	link{page: "docs/existing-apps.md", anchor: "testing-for-races"}.check(t, "the godoc of Hammer in 0.9.0")
+	link{page: "docs/testing.md", anchor: "races-in-the-middle-of-a-handler"}.check(t, "the godoc of Hammer in 0.11.0")
 	link{page: "docs/existing-apps.md", anchor: "locks"}.check(t, "the godoc of Lock in 0.4.0")
 }
 
