@@ -153,6 +153,27 @@ func TestStoreWithItsOwnHandleWaitsForTheLock(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
+// SQLite shows no lock waits, so the scenarios cannot run on it.
+func TestAddEntryOnSQLite(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := newDatabase(t)
+		d.reset()
+		d.dsn += "&_txlock=immediate" // The reference's advice depends on this part of the recommended DSN.
+		gormDB := newApplication(t, d, sql.LevelDefault).gormDB
+		otherProcess := openPool(t, d.dsn)
+		unwrapped := make(chan error, 1)
+		_, err := idempotency.Do(gormDB, "shop", "evt_1", nil, func(tx *gorm.DB) error {
+			go func() { unwrapped <- addEntry(otherProcess, 1, 10) }()
+			return addEntry(gormDB.WithContext(tx.Statement.Context), 1, 10)
+		})
+		requireNoError(t, errors.Join(err, <-unwrapped))
+		if got := d.number(ledgerTotal); got != 20 {
+			t.Errorf("got the running total %d, want 20", got)
+		}
+	}, testdb.SQLite)
+}
+
 func TestFindOrCreateAfterASoftDelete(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
