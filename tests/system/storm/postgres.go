@@ -87,6 +87,10 @@ END $$;
 
 // startPostgres puts proxies in front of the server, and PgBouncer between the first worker and its proxy.
 func (s *storm) startPostgres(ctx context.Context) (err error) {
+	poolerProgram, err := findPooler()
+	if err != nil {
+		return err
+	}
 	if err := os.Chmod(s.dir, 0o777); err != nil { // The servers and PgBouncer do not run as root.
 		return err
 	}
@@ -134,7 +138,7 @@ func (s *storm) startPostgres(ctx context.Context) (err error) {
 	s.dsns = []string{pooled, direct, direct, direct}
 	poolerCtx, stopPooler := context.WithCancel(ctx)
 	var pooler sync.WaitGroup
-	pooler.Go(func() { s.supervisePooler(poolerCtx) })
+	pooler.Go(func() { s.supervisePooler(poolerCtx, poolerProgram) })
 	s.stops = append(s.stops, pooler.Wait, stopPooler)
 	return nil
 }

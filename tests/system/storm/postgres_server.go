@@ -196,11 +196,21 @@ ignore_startup_parameters = extra_float_digits
 	return fmt.Sprintf("host=%s port=6432 user=%s dbname=%s sslmode=disable default_query_exec_mode=exec", s.dir, to.User, to.Database), err
 }
 
+// findPooler returns the path of PgBouncer. Debian installs it in /usr/sbin, which is not always on PATH.
+func findPooler() (string, error) {
+	for _, name := range []string{"pgbouncer", "/usr/sbin/pgbouncer"} {
+		if program, err := exec.LookPath(name); err == nil {
+			return program, nil
+		}
+	}
+	return "", errors.New("the stress test needs PgBouncer on PostgreSQL: install it, or use .ci/run storm, which does")
+}
+
 // supervisePooler runs PgBouncer, and restarts it whenever it exits.
-func (s *storm) supervisePooler(ctx context.Context) {
+func (s *storm) supervisePooler(ctx context.Context, program string) {
 	// The script also stops PgBouncer when this process exits.
-	const script = `PATH=$PATH:/usr/sbin; pgbouncer "$@" & read _; kill -9 $!; wait`
-	arguments := []string{"-c", script, "", "--quiet", s.dir + "/pgbouncer.ini"}
+	const script = `"$@" & read _; kill -9 $!; wait`
+	arguments := []string{"-c", script, "", program, "--quiet", s.dir + "/pgbouncer.ini"}
 	if os.Getuid() == 0 {
 		arguments = append(arguments, "--user=nobody")
 	}
