@@ -103,6 +103,11 @@ func sendReceipt(ctx context.Context, mailer Mailer, orderID string) error {
 	})
 }
 
+// replay is what the handler returns after it has found a finished request in your table.
+func replay(tx *gorm.DB, status int, body []byte) error {
+	return idempotency.RespondRaw(tx, status, http.Header{"Content-Type": {"application/json"}}, body)
+}
+
 func deliverLocked(ctx context.Context, db *idempotency.DB, mu sync.Locker, id string, body []byte,
 	handler func(*gorm.DB) error) (*idempotency.Result, error) {
 	unlock := idempotency.Lock(ctx, mu)

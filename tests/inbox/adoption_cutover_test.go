@@ -126,6 +126,21 @@ func TestCutOverRetriesAnEventThatTheOldVersionGaveUp(t *testing.T) {
 	})
 }
 
+func TestCutOverListsAnEventThatTheOldVersionWon(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, old := newCutOver(t)
+		requireNoError(t, old.Transaction(checkedOrder(recordEvent, "e")))
+		// This is a handler that read the table just before the old version committed.
+		_, err := idempotency.Do(a.db, jobs, "e", nil, func(tx *gorm.DB) error { return tx.Create(&processedEvent{ID: "e"}).Error })
+		requireEqual(t, "decision", idempotency.Decide(err), idempotency.Retry)
+		_, err = idempotency.Do(a.db, jobs, "e", nil, checkedOrder(recordEvent, "e"))
+		requireError(t, err, idempotency.ErrSkip)
+		a.requireOrders("e")
+		requireEqual(t, "failures", a.count("idempotency_keys_failures"), 1)
+	})
+}
+
 func TestCutOverChecksBeforeAnExternalCall(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
