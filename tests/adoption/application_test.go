@@ -144,6 +144,10 @@ func (d *database) hasLockWait() bool {
 	if testdb.Of(d.t).Has(testdb.PostgreSQL) {
 		return d.number("SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pg_blocking_pids(pid) <> '{}'") > 0
 	}
+	isMariaDB := d.number("SELECT VERSION() LIKE '%MariaDB%'") == 1
+	if !isMariaDB { // MySQL omits a transaction that has asked only for shared locks from InnoDB's status.
+		return d.number("SELECT count(*) FROM performance_schema.data_locks WHERE object_schema = DATABASE() AND lock_status = 'WAITING'") > 0
+	}
 	// information_schema.innodb_trx is not refreshed while any session keeps reading it.
 	var engine, name, status string
 	requireNoError(d.t, d.observer.Raw("SHOW ENGINE INNODB STATUS").Row().Scan(&engine, &name, &status))
