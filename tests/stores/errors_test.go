@@ -20,12 +20,14 @@ import (
 func TestLostMySQLConnectionIsTransient(t *testing.T) {
 	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
 		db, _ := b.open(t)
+		var processList string
+		requireNoError(t, db.Raw(mysql.ProcessListQuery).Scan(&processList).Error)
 		tx := db.Begin()
 		defer tx.Rollback()
 		id := connectionID(t, tx)
 		requireNoError(t, tx.Exec("SET wait_timeout = 1").Error)
 		for open := 1; open > 0; time.Sleep(50 * time.Millisecond) {
-			requireNoError(t, db.Raw("SELECT COUNT(*) FROM information_schema.PROCESSLIST WHERE ID = ?", id).Scan(&open).Error)
+			requireNoError(t, db.Raw("SELECT COUNT(*) FROM "+processList+" WHERE ID = ?", id).Scan(&open).Error)
 		}
 		_, unreachable := gorm.Open(gormmysql.Open("root@unix("+t.TempDir()+"/none)/shop"), &gorm.Config{Logger: logger.Discard})
 		idleOverTCP := &mysqldriver.MySQLError{Number: 4031} // On a Unix socket, the write fails first.
