@@ -4,6 +4,7 @@ package adoption
 
 import (
 	"database/sql"
+	"errors"
 	"net/http"
 	"net/http/httptest"
 	"testing"
@@ -47,13 +48,18 @@ func TestResponseOfTheOldVersion(t *testing.T) {
 			t.Errorf("ErrSkip: got %d %s, want an empty 200", skipped.Code, skipped.Body)
 		}
 
-		for _, delivery := range []string{"first delivery", "duplicate"} {
-			result, err := resend(replay)
-			requireNoError(t, err)
-			contentType := http.Header(result.Header).Get("Content-Type")
-			if result.Status != rejection.Status || contentType != "application/json" || string(result.Body) != string(rejection.Body) {
-				t.Errorf("%s: got %d %s %s, want the old version's rejection", delivery, result.Status, contentType, result.Body)
-			}
+		// An error for a different request must leave the key to the original one.
+		errDifferent := errors.New("a different request")
+		_, err = idempotency.Do(gormDB, "orders", rejection.ID, []byte("different"), func(*gorm.DB) error { return errDifferent })
+		if !errors.Is(err, errDifferent) {
+			t.Fatalf("a different request: got %v, want %v", err, errDifferent)
+		}
+
+		result, err := resend(replay)
+		requireNoError(t, err)
+		contentType := http.Header(result.Header).Get("Content-Type")
+		if result.Status != rejection.Status || contentType != "application/json" || string(result.Body) != string(rejection.Body) {
+			t.Errorf("got %d %s %s, want the old version's rejection", result.Status, contentType, result.Body)
 		}
 	})
 }
