@@ -76,9 +76,9 @@ func TestDeliveriesContinueWhileUpWaits(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
+			pool := openPool(t, emptyDatabase(t))
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			pool := openPool(t, emptyDatabase(t))
 			noError(t, migrations.Up(ctx, pool))
 			const insert = "INSERT INTO idempotency_keys (source, event_id, payload_digest) VALUES ('s', md5(random()::text), '')"
 			exec(t, pool, "ALTER TABLE idempotency_keys DROP COLUMN response_body", versions)

@@ -22,13 +22,13 @@ WHERE n.nspname !~ '^pg_' AND n.nspname <> 'information_schema' AND c.relkind IN
 // no lock remains on it.
 func TestUpAndDown(t *testing.T) {
 	t.Parallel()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
 	const odd = `Tenant-1; "x" idempotency_keys; it's $$ 100%`
 	quoted := `"` + strings.ReplaceAll(odd, `"`, `""`) + `"`
 	longest := strings.Repeat("k", 48)
 	config := emptyDatabase(t)
 	admin := openPool(t, config)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
 	exec(t, admin, `CREATE SCHEMA app`, `CREATE SCHEMA ops`, `CREATE SCHEMA `+quoted)
 	for _, c := range []struct {
 		searchPath string

@@ -116,6 +116,7 @@ func TestSweepAfterRunFindsBackdatedKeys(t *testing.T) {
 func TestSweeperRunRevisitsEarlierKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
 		ctx, cancel := context.WithTimeout(t.Context(), longTimeout)
 		defer cancel()
 		var db *gorm.DB
@@ -129,7 +130,7 @@ func TestSweeperRunRevisitsEarlierKeys(t *testing.T) {
 				cancel()
 			}
 		}
-		db = openDB(t, dbOptions{config: idempotency.Config{Observe: observe}})
+		db = openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Observe: observe}})
 		requireNoError(t, newSweeper(t, db, idempotency.SweeperConfig{Interval: time.Millisecond}).Run(ctx))
 		assertKeyCount(t, db, "s", 0)
 	})

@@ -23,9 +23,10 @@ import (
 
 func TestFailedEventsAreRetriedWithoutTheirProvider(t *testing.T) {
 	t.Parallel()
+	gormDB := openShop(t)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	if orders, err := runInbox(ctx, openShop(t)); orders != 30 || err != nil {
+	if orders, err := runInbox(ctx, gormDB); orders != 30 || err != nil {
 		t.Errorf("got %d orders, want 30; %v", orders, err)
 	}
 }

@@ -581,9 +581,9 @@ func TestCheckSchemaOnNewerServers(t *testing.T) {
 // leaves no rows open, which would hang a pool of one connection.
 func TestCheckSchemaWithMinimalPrivileges(t *testing.T) {
 	t.Parallel()
+	pool, config := newDatabase(t, "ENCODING 'UTF8'")
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
-	pool, config := newDatabase(t, "ENCODING 'UTF8'")
 	role := fmt.Sprintf("role_%d", time.Now().UnixNano())
 	exec(t, pool, "CREATE SCHEMA app", strings.Replace(validTable, "S.", "app.", 1), "CREATE ROLE "+role+" LOGIN PASSWORD 'x'")
 	defer exec(t, pool, "DROP OWNED BY "+role, "DROP ROLE "+role)

@@ -137,12 +137,13 @@ func execute(t *testing.T, v version, line string) *execution {
 		requireNoError(t, os.MkdirAll(filepath.Dir(name), 0o700))
 		requireNoError(t, os.WriteFile(name, []byte(text), 0o600))
 	}
+	services := startServices(t, line)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	e := &execution{command: exec.CommandContext(ctx, "sh", "-c", line)}
 	e.command.Dir = dir
 	e.command.Env = append(os.Environ(), "PATH="+v.binDir+":"+os.Getenv("PATH"), "DATABASE_URL="+dsn, "IDEMPOTENCY_DEMO_DSN="+dsn)
-	e.command.Env = append(e.command.Env, startServices(t, line)...)
+	e.command.Env = append(e.command.Env, services...)
 	e.command.Stdout = io.MultiWriter(&e.stdout, stopper{command: e.command})
 	e.command.Stderr = io.MultiWriter(&e.stderr, stopper{command: e.command})
 	_ = e.command.Run() // The exit status reports any failure.
