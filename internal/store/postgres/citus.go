@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"encoding/json"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
@@ -45,6 +46,13 @@ func returnsRows(ctx context.Context, q store.Querier, query string) (bool, erro
 	}
 	rows, err := result.RowsAffected()
 	return rows > 0, err
+}
+
+// isAmong returns the condition "(columns) IN (query)", for columns that are separated by a comma and a space. It uses
+// EXISTS, because Citus 14 garbles that IN if an UPDATE or DELETE also calls a function such as now.
+func isAmong(columns, query string) string {
+	aliases := "among_" + strings.ReplaceAll(columns, ", ", ", among_")
+	return "EXISTS (SELECT 1 FROM (" + query + ") AS among (" + aliases + ") WHERE (" + aliases + ") = (" + columns + "))"
 }
 
 const shardsQuery = `
@@ -159,7 +167,7 @@ const failureVersion = "source, event_id, times"
 // delete deletes the rows whose failureVersion is returned by any of the queries.
 func (s shardedFailures) delete(ctx context.Context, queries ...string) (int64, error) {
 	name := s.table.Failures().Quoted()
-	chosen := "(" + failureVersion + ") IN (SELECT " + failureVersion + " FROM (" + unionAll(queries) + ") AS chosen OFFSET 0)"
+	chosen := isAmong(failureVersion, "SELECT "+failureVersion+" FROM ("+unionAll(queries)+") AS chosen OFFSET 0")
 	distributed, err := IsDistributed(ctx, s.q, s.table.Failures())
 	if err != nil {
 		return 0, err

@@ -233,8 +233,7 @@ func (c change) render(leaf leafRelation, from int) string {
 	chosen := `ctid = ANY(ARRAY(
     SELECT ctid` + first + ` FOR UPDATE SKIP LOCKED))`
 	if leaf.distributed { // Citus supports neither ctid nor row locks across shards.
-		chosen = `(source, event_id) IN (
-    SELECT source, event_id` + first + `)`
+		chosen = isAmong("source, event_id", "SELECT source, event_id"+first)
 	}
 	return `WITH changed AS (
   ` + c.head(leaf) + ` WHERE ` + chosen + `

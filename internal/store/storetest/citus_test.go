@@ -72,6 +72,10 @@ var (
 	// materializedFailures matches a part of a statement that Citus runs by itself, before the rest.
 	materializedFailures = regexp.MustCompile(`^WITH f AS MATERIALIZED \([^()]*\)`)
 
+	// writeWithRowIn matches an UPDATE or DELETE that compares several columns with IN and a subquery. Citus 14 can fail on
+	// it, whichever of the three tables it changes.
+	writeWithRowIn = regexp.MustCompile(`(?s)\b(UPDATE|DELETE)\b.*\([\w.]+(,\s*[\w.]+)+\)\s+(IN|NOT IN|= ANY)\s*\(\s*(SELECT|TABLE|WITH)\b`)
+
 	// unsupportedByCitus has what a statement on a distributed table must not contain.
 	unsupportedByCitus = map[string]*regexp.Regexp{
 		"ctid":                           regexp.MustCompile(`\bctid\b`),
@@ -89,7 +93,11 @@ type citusLimits struct{ t *testing.T }
 func (c citusLimits) TraceQueryStart(ctx context.Context, _ *pgx.Conn, query pgx.TraceQueryStartData) context.Context {
 	// A write of failures has megabytes of values, which would take minutes to match under the race detector.
 	const longestKeyStatement = 16 << 10
-	if !usesKeyTable.MatchString(query.SQL[:min(len(query.SQL), longestKeyStatement)]) {
+	start := query.SQL[:min(len(query.SQL), longestKeyStatement)]
+	if writeWithRowIn.MatchString(start) {
+		c.t.Errorf("got IN with several columns in a write to a table that may be distributed:\n%s", start)
+	}
+	if !usesKeyTable.MatchString(start) {
 		return ctx
 	}
 	withKeys := materializedFailures.ReplaceAllString(query.SQL, "")
