@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"text/tabwriter"
 	"time"
@@ -19,6 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -129,6 +131,24 @@ the first error.`,
 	m.addSchemaPerTenantFlag(command)
 	m.addDialectFlag(command)
 	return command
+}
+
+// suggestScript prints a note, and then the "migrate sql" command for the same database and tables. That line is not
+// wrapped, so that it can be pasted.
+func (m *migrator) suggestScript(command *cobra.Command, note string) {
+	words := m.commandWords("migrate sql")
+	if m.inbox {
+		words = append(words, "--inbox")
+	}
+	if m.partitions != 0 {
+		words = append(words, "--partitions", strconv.Itoa(m.partitions))
+	}
+	if m.schemaPerTenant {
+		words = append(words, "--schema-per-tenant")
+	}
+	words = append(words, "--dialect", sanitize.ShellWord(cmp.Or(m.dialect, m.defaultDialect())))
+	printNotes(command, note)
+	fmt.Fprintf(command.ErrOrStderr(), "  %s\n", strings.Join(words, " "))
 }
 
 // defaultDialect returns the database to write migrations for when --dialect is not given.
@@ -376,8 +396,8 @@ Exit codes:
 					return err
 				}
 				if !hasOrdering {
-					defer printNotes(command, "Ordering keys are unavailable, because the inbox lacks their migration. "+
-						"To use them, "+store.InboxMigrateHint+`. For other tools, see "idempotency migrate sql --inbox".`)
+					defer m.suggestScript(command, "Ordering keys are unavailable, because the inbox lacks their migration. "+
+						"To use them, "+store.InboxMigrateHint+". For other tools, this prints the script:")
 				}
 			}
 			if m.strict && slices.ContainsFunc(warnings, isAboutMissingPart) {
@@ -472,8 +492,8 @@ func (m *migrator) export(command *cobra.Command, args []string) error {
 		return err
 	}
 	if hasGolangMigrateFiles(dir) {
-		defer printNotes(command, "This directory has .up.sql files, but golang-migrate ignores the exported ones, which are for goose. "+
-			`If you use golang-migrate, delete the exported files, and save the output of "idempotency migrate sql" as your next .up.sql file.`)
+		defer m.suggestScript(command, "This directory has .up.sql files, but golang-migrate ignores the exported ones, which are for goose. "+
+			"If you use golang-migrate, delete the exported files, and save the output of this command as your next .up.sql file:")
 	}
 	out := command.OutOrStdout()
 	dialect := cmp.Or(m.dialect, m.defaultDialect())

@@ -3,8 +3,10 @@ package main
 import (
 	"bytes"
 	"crypto/rand"
+	"io"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -220,6 +222,32 @@ func TestExportPointsGolangMigrateUsersToTheScript(t *testing.T) {
 		status := run(t.Context(), []string{"migrate", "export", dir, "--dialect", "postgres"}, &out, &notes)
 		if status != 0 || strings.Contains(notes.String(), "idempotency migrate sql") != wantNote {
 			t.Errorf("with %s: got status %d and %q, want 0 and a note: %t", existing, status, &notes, wantNote)
+		}
+	}
+}
+
+// The suggested command must print the script for the same database and tables as the export.
+func TestGolangMigrateHintWorksAsPrinted(t *testing.T) {
+	t.Parallel()
+	for _, flags := range []string{
+		"--dialect mysql",
+		"--dialect sqlite --inbox --table event_keys",
+		"--dsn root@tcp(localhost)/shop --inbox",
+		"--dialect postgres --partitions 4 --schema-per-tenant",
+	} {
+		dir := t.TempDir()
+		if err := os.WriteFile(filepath.Join(dir, "000001_init.up.sql"), nil, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		var notes, want, got bytes.Buffer
+		run(t.Context(), append([]string{"migrate", "export", dir, "--new"}, strings.Fields(flags)...), io.Discard, &notes)
+		hint := regexp.MustCompile(`idempotency (migrate sql[^"\n]*)`).FindStringSubmatch(notes.String())
+		if hint == nil {
+			t.Fatalf("%s: got %q, want a hint", flags, &notes)
+		}
+		run(t.Context(), strings.Fields("migrate sql "+flags), &want, &want)
+		if status := run(t.Context(), strings.Fields(hint[1]), &got, &got); status != 0 || got.String() != want.String() {
+			t.Errorf("%s: %q exits with %d, and prints another script:\n%.300s", flags, hint[0], status, &got)
 		}
 	}
 }
