@@ -3,6 +3,7 @@ package tests
 import (
 	"context"
 	"crypto/rand"
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"math"
@@ -201,6 +202,41 @@ func TestReasonsOfDatabaseErrors(t *testing.T) {
 			awaitListedFailures(t, db, "s e 1: database error: "+want.of(t))
 			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
 		}
+	})
+}
+
+// An operator must not look for a bug in the handler if the server has ended its session.
+func TestReasonOfAKilledSession(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		admin := db.WithContext(idempotency.WithoutScope(t.Context()))
+		want := perDatabase[string]{postgres: "SQLSTATE 57P01", mysql: "connection lost"}
+		for name, next := range map[string]func(*gorm.DB) error{
+			"a statement": func(tx *gorm.DB) error { return tx.Exec("DELETE FROM orders").Error },
+			"a response":  func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, 200, nil, nil) },
+		} {
+			_, _ = idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
+				killSession(t, admin, uint32(sessionID(t, tx)))
+				return next(tx)
+			})
+			awaitListedFailures(t, db, "s "+name+" 1: database error: "+want.of(t))
+			mustExec(t, db, "DELETE FROM idempotency_keys_failures")
+		}
+	}, testdb.Server)
+}
+
+// Drivers report this error without a number, and also after a context has ended.
+func TestReasonOfABadConnection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		want := perDatabase[string]{postgres: "driver: bad connection", mysql: "database error: connection lost", sqlite: "driver: bad connection"}
+		failDelivery(t, db, "e", fmt.Errorf("%s: %w", secret, driver.ErrBadConn))
+		awaitListedFailures(t, db, "s e 1: "+want.of(t))
+
+		failDelivery(t, db, "e", errors.Join(driver.ErrBadConn, context.DeadlineExceeded))
+		awaitListedFailures(t, db, "s e 2: context deadline exceeded")
 	})
 }
 

@@ -13,8 +13,8 @@ type FailureLog interface {
 	// transactions. It may skip a row that is being written.
 	DeleteObsoleteFailures(ctx context.Context, runInTx TxRunner, retentions Retentions) error
 
-	// Reason describes an error of the database server without any text that may quote a payload. It returns "" for
-	// other errors.
+	// Reason describes an error of the database server without any text that may quote a payload. That includes a lost
+	// connection, if the server ends sessions without a message. It returns "" for other errors.
 	Reason(err error) string
 }
 
