@@ -130,7 +130,8 @@ type Config struct {
 // SourceConfig overrides [Config] for one source. A zero field inherits the value from Config.
 type SourceConfig struct {
 	// RetryHorizon is how long the provider keeps retrying automatically. db.Use fails unless the retention is longer,
-	// because a late retry would find no key and be reprocessed. 0 means unknown.
+	// because a late retry would find no key and be reprocessed. doctor.Inspect compares it with the age of the source's
+	// oldest key. 0 means unknown.
 	RetryHorizon time.Duration
 
 	// Retention overrides Config.Retention.
@@ -202,6 +203,17 @@ func (c Config) source(name string) (_ SourceConfig, configured bool) {
 // defaultSource returns the settings of a source that has no entry in c.Sources.
 func (c Config) defaultSource() SourceConfig {
 	return SourceConfig{Retention: c.Retention, Wait: c.Wait, Digest: c.Digest}
+}
+
+// retryHorizons returns the retry horizon of each source that has one.
+func (c Config) retryHorizons() map[string]time.Duration {
+	horizons := make(map[string]time.Duration)
+	for name, source := range c.Sources {
+		if source.RetryHorizon > 0 {
+			horizons[name] = source.RetryHorizon
+		}
+	}
+	return horizons
 }
 
 // validateConfig returns the parsed table name, and a ConfigError for the first invalid field. The defaults of config

@@ -126,7 +126,9 @@ func triageOf(db *gorm.DB) (triage.Triage, error) {
 	if err != nil {
 		return triage.Triage{}, err
 	}
-	return triage.New(db, keys, p.table, p.retention), nil
+	target := triage.New(db, keys, p.table, p.retention)
+	target.RetryHorizons = p.config.retryHorizons()
+	return target, nil
 }
 
 // txRunner returns the runner for the library's own statements on db, other than those of a delivery. It uses the

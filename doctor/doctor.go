@@ -17,8 +17,11 @@
 //   - Group Replication: also multi-primary and outside-group.
 //
 // The checks see only what their own role may see. For long-holder, connect to the primary, as the application's role
-// or one with pg_read_all_stats. deleted-early detects only the loss of the oldest tenth of the table or more, and only
-// until the next ANALYZE, which autovacuum usually runs within a minute. docs/operations.md has a lasting check.
+// or one with pg_read_all_stats.
+//
+// To detect keys that are deleted too early, on any database, set each source's RetryHorizon and read [Report.OldestKeys].
+// The finding deleted-early detects only the loss of the oldest tenth of the table or more, and only until the next
+// ANALYZE, which autovacuum usually runs within a minute.
 //
 // # Dependencies
 //
@@ -85,10 +88,13 @@ type Report struct {
 	// Backlog counts the events that have not been processed. Dead letters, a stalled inbox and a message that is still
 	// failing after an hour are also findings. Failures are not, because a provider's retries usually resolve them.
 	Backlog Backlog `json:"backlog"`
+
+	// OldestKeys has the sources in idempotency.Config.Sources that have a RetryHorizon, sorted by name. It is never nil.
+	OldestKeys []OldestKey `json:"oldest_keys"`
 }
 
 // Inspect checks the health of the idempotency_keys table and the inbox, using the retention settings of the plugin
-// that is registered on db. It is read-only, and cheap enough to run every minute with any number of keys.
+// that is registered on db. It is read-only, and cheap enough to run every minute.
 //
 // On PostgreSQL it samples the keys. Each statement waits at most 500 ms for a lock, and runs for at most 5 s. On MySQL
 // and SQLite it counts up to 100,000 keys, and reads any expired keys that a longer retention protects. There, only ctx
@@ -96,6 +102,10 @@ type Report struct {
 //
 // For [Report.Backlog] it also counts all failures, and up to about 100,000 messages of the inbox. On Citus it reads all messages.
 // If it cannot read one of those two tables before the deadline of ctx, it reports [TableUnreadable], and does not fail.
+//
+// For [Report.OldestKeys] it sends one query per source, which normally reads few keys. For a large source that began late,
+// it reads the older keys of all other sources. These queries come last, and have 15 s in all. A source that is not read by
+// then, or by the deadline of ctx, has an [OldestKey.Problem], and Inspect does not fail.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check of the keys
 // could not run: db is invalid or in a transaction, ctx is done, or the database returned an error.
@@ -112,15 +122,22 @@ func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := target.AddOldestKeys(ctx, inspected); err != nil {
+		return nil, err
+	}
 	health := inspected.HealthReport
 	report := &Report{
-		Table:    config.Table,
-		Cluster:  string(health.Cluster),
-		Findings: []Finding{},
-		Keys:     health.Keys,
-		Overdue:  health.Overdue,
-		Bytes:    health.Storage.TableBytes + health.Storage.IndexBytes,
-		Backlog:  newBacklog(inspected.Backlog),
+		Table:      config.Table,
+		Cluster:    string(health.Cluster),
+		Findings:   []Finding{},
+		Keys:       health.Keys,
+		Overdue:    health.Overdue,
+		Bytes:      health.Storage.TableBytes + health.Storage.IndexBytes,
+		Backlog:    newBacklog(inspected.Backlog),
+		OldestKeys: []OldestKey{},
+	}
+	for _, key := range inspected.OldestKeys {
+		report.OldestKeys = append(report.OldestKeys, OldestKey(key))
 	}
 	for _, f := range health.Findings {
 		report.Findings = append(report.Findings, Finding{Check: f.Check, Severity: Severity(f.Severity), Message: f.Message, Remedy: f.Remedy})

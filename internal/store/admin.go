@@ -88,6 +88,13 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 	// TotalOverdue counts only the keys that a sweep would delete, so it need not read the unexpired ones.
 	TotalOverdue(ctx context.Context, retention RetentionPolicy) (int64, error)
 
+	// OldestKeyAge returns the time since the claim of a source's oldest key, on the database's clock. The age is positive,
+	// unless the source has no keys. It is bounded, and does not check the schema.
+	//
+	// A store that cannot sort by claim time cheaply uses the key that expires first. That is the oldest one unless the
+	// retention was shortened, and otherwise a younger one.
+	OldestKeyAge(ctx context.Context, source string) (time.Duration, error)
+
 	// HasKeysWithoutExpiry reports whether any key has no expiry time, like those claimed by earlier versions. It has
 	// no time limit, and does not check the schema.
 	HasKeysWithoutExpiry(ctx context.Context) (bool, error)

@@ -202,6 +202,9 @@ func (r *HealthReport) AddKeyCounts(total int64, sources []SourceCount) {
 	})
 }
 
+// KeyAge returns the result of [Admin.OldestKeyAge] for a key that exists. It is positive even if the clock was set back.
+func KeyAge(claimedAt, now time.Time) time.Duration { return max(now.Sub(claimedAt), time.Microsecond) }
+
 // WithCommas formats a non-negative number with thousands separators.
 func WithCommas(n int64) string {
 	text := strconv.FormatInt(n, 10)

@@ -28,6 +28,7 @@ func adminMethodTests() []testCase {
 		{name: "Storage", run: testStorage},
 		{name: "CountOverdue", run: testCountOverdue},
 		{name: "TotalOverdue", run: testTotalOverdue},
+		{name: "OldestKeyAge", run: testOldestKeyAge},
 		{name: "HasKeysWithoutExpiry", run: testHasKeysWithoutExpiry},
 		{name: "RetentionApplies", run: testRetentionApplies},
 		{name: "SetRetention", run: testSetRetention},

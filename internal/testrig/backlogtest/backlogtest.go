@@ -55,6 +55,16 @@ func (d Database) Exec(statements string) {
 	testsql.Exec(d.t, d.DSN, statements)
 }
 
+// AddKeys adds a key of each age, with a retention of 30 days.
+func (d Database) AddKeys(source string, ages ...time.Duration) {
+	d.t.Helper()
+	var keys []testsql.Key
+	for _, age := range ages {
+		keys = append(keys, testsql.Key{Source: source, EventID: rand.Text(), ClaimedAt: time.Now().Add(-age), Retention: 30 * 24 * time.Hour})
+	}
+	d.Exec(testsql.InsertKeys(d.t, keys...))
+}
+
 // AddFailures adds events that first failed outside the inbox age ago, and last failed now.
 func (d Database) AddFailures(source string, count int, age time.Duration) {
 	d.t.Helper()

@@ -57,7 +57,7 @@ type finding struct {
 
 // ManualURL returns the section of the manual that explains the finding.
 func (f finding) ManualURL() string {
-	return "https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#" + f.Check
+	return triage.FindingsGuide + "#" + f.Check
 }
 
 // CriticalFindings and Warnings return the findings that precede and follow the counts of unprocessed events.
