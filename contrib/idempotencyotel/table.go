@@ -17,8 +17,8 @@ import (
 
 // ObserveTable registers gauges for the idempotency_keys table of db: its size, the keys that expired more than a day
 // ago, and the findings of [doctor.Inspect]. It also registers gauges for the unresolved failures, pending messages and
-// dead letters of each source. One process per database is enough. db must have the plugin registered, and must not be
-// in a transaction.
+// dead letters of each source, and for the oldest key of each source that has a RetryHorizon in Config.Sources. One process
+// per database is enough. db must have the plugin registered, and must not be in a transaction.
 //
 // Collecting metrics starts an inspection about once a minute, and otherwise reuses the latest report. A collection
 // waits for at most two seconds, and then reports the previous result. If an inspection fails, the gauges are absent
@@ -45,6 +45,10 @@ func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err err
 	if err != nil {
 		return nil, fmt.Errorf("idempotencyotel: create the backlog's gauges: %w", err)
 	}
+	oldestKeys, err := newOldestKeyGauges(meter, s)
+	if err != nil {
+		return nil, fmt.Errorf("idempotencyotel: create the gauges of the oldest keys: %w", err)
+	}
 
 	reports := newReportCache(func(ctx context.Context) (*doctor.Report, error) {
 		// The goroutine must not join a handler that happens to collect metrics.
@@ -55,10 +59,12 @@ func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err err
 		if report := reports.get(ctx); report != nil {
 			gauges.observe(observer, report)
 			backlog.observe(observer, report.Backlog)
+			oldestKeys.observe(observer, report.OldestKeys)
 		}
 		return nil
 	}
-	registration, err := meter.RegisterCallback(collect, append(backlog.instruments(), gauges.size, gauges.overdue, gauges.findings)...)
+	instruments := append(backlog.instruments(), gauges.size, gauges.overdue, gauges.findings, oldestKeys.age, oldestKeys.horizon)
+	registration, err := meter.RegisterCallback(collect, instruments...)
 	if err != nil {
 		reports.close()
 		return nil, fmt.Errorf("idempotencyotel: register the table's gauges: %w", err)

@@ -47,6 +47,24 @@ groups:
           description: The provider may have stopped retrying. Run "idempotency list --failed".
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#retrying-a-failed-event
 
+  - name: idempotency-retention
+    rules:
+      # The oldest key of a new source is younger than the horizon too, but stays the oldest. So the second condition
+      # requires that a key has gone: one that was seen in the last two days would now be older than the oldest. The hour
+      # allows for the delay between an inspection and its scrape.
+      - alert: IdempotencyKeysDeletedEarly
+        expr: >-
+          max without (instance, pod) (idempotency_oldest_key_seconds) < max without (instance, pod) (idempotency_retry_horizon_seconds)
+          and
+          max_over_time((max without (instance, pod) (idempotency_oldest_key_seconds > 0) - time())[2d:1m]) + time()
+            > max without (instance, pod) (idempotency_oldest_key_seconds) + 60 * 60
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Keys of source {{ $labels.source }} were deleted, and none is older than {{ $value | humanizeDuration }}'
+          description: The provider retries for longer than that, so a late retry is processed again. Find what deletes the keys.
+          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#deleted-early
+
   # idempotency_findings comes from ObserveTable, and idempotency_finding from the recipe. The findings dead-letters,
   # failing-messages and stalled-inbox have their own rules above.
   - name: idempotency-findings
@@ -110,6 +128,16 @@ groups:
           summary: The failures table cannot be read, so failed events would go unnoticed
           description: Run "idempotency doctor" as the same role to see the reason.
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#failures-table
+
+      - alert: IdempotencyOldestKeyUnreadable
+        expr: max without (instance, pod) (idempotency_retry_horizon_seconds) unless max without (instance, pod) (idempotency_oldest_key_seconds)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The oldest key of source {{ $labels.source }} cannot be read, so an early deletion would go unnoticed'
+          description: Run "idempotency doctor" with this source's horizon to see the reason.
+          runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/reference/recipes.md#keys-that-are-deleted-too-early
 
       # Only for the recipe: node_exporter keeps serving a file that is no longer updated.
       - alert: IdempotencyDoctorStopped

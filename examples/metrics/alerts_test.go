@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -85,8 +86,13 @@ var incidents = map[string]incident{
 	},
 	"no table of keys": {
 		prepare: withInbox(func(d backlogtest.Database) { d.Exec("DROP TABLE idempotency_keys") }),
-		want:    []alert{{name: "IdempotencyCritical", check: "schema"}, {name: "IdempotencyFailuresUnreadable"}},
+		want: []alert{
+			{name: "IdempotencyCritical", check: "schema"},
+			{name: "IdempotencyFailuresUnreadable"},
+			{name: "IdempotencyOldestKeyUnreadable", source: "stripe"},
+		},
 	},
+	"a new source": {prepare: withInbox(func(d backlogtest.Database) { d.AddKeys("stripe", day) })},
 	"no sweeper": {
 		prepare: func(t *testing.T) string {
 			d := backlogtest.New(t)
@@ -124,6 +130,25 @@ func TestAlerts(t *testing.T) {
 			}, test.needs...)
 		})
 	}
+}
+
+// The other tests of this alert use made-up series. This one has the real metrics from before and after a cleanup job.
+func TestAlertsAfterACleanupJob(t *testing.T) {
+	t.Parallel()
+	cli := buildCLI(t)
+	testdb.Each(t, func(t *testing.T) {
+		d := backlogtest.WithoutInbox(t)
+		d.AddKeys("stripe", 29*day)
+		d.AddKeys("shop", 29*day)
+		exported := scrapeGauges(t, d.DSN)
+		written := runRecipe(t, cli, d.DSN)
+
+		d.Exec("DELETE FROM idempotency_keys WHERE source = 'stripe'")
+		d.AddKeys("stripe", day)
+		want := firingQuery(alert{name: "IdempotencyKeysDeletedEarly", source: "stripe"})
+		evaluateChange(t, "ObserveTable", exported, scrapeGauges(t, d.DSN), want)
+		evaluateChange(t, "the recipe", written, runRecipe(t, cli, d.DSN), want)
+	})
 }
 
 func TestAlertsIfTheInspectionFails(t *testing.T) {
@@ -171,7 +196,7 @@ func TestEachRuleIsLoadedTestedAndDocumented(t *testing.T) {
 	if err != nil || !strings.Contains(string(output), "Checking alerts.yml") {
 		t.Fatalf("got %v and %s, want prometheus.yml to load alerts.yml", err, output)
 	}
-	tested := map[string]bool{"IdempotencyMetricsAbsent": true, "IdempotencyDoctorStopped": true}
+	tested := map[string]bool{"IdempotencyMetricsAbsent": true, "IdempotencyDoctorStopped": true, "IdempotencyKeysDeletedEarly": true}
 	for _, test := range incidents {
 		for _, fired := range test.want {
 			tested[fired.name] = true
@@ -237,7 +262,12 @@ func TestDashboardShowsTheBacklog(t *testing.T) {
 // evaluationTime is how long a state has lasted when it is queried. It exceeds the "for" of every rule.
 const evaluationTime = 20 * time.Minute
 
-// query and sample are parts of promtool's format for unit tests.
+// series, query and sample are parts of promtool's format for unit tests.
+type series struct {
+	Name   string `json:"series"`
+	Values string `json:"values"`
+}
+
 type query struct {
 	Expr string   `json:"expr"`
 	At   string   `json:"eval_time"`
@@ -252,6 +282,10 @@ type sample struct {
 // wantAlerts checks that exactly these alerts fire, once each.
 func wantAlerts(t *testing.T, origin, metrics string, want ...alert) {
 	t.Helper()
+	evaluate(t, origin, metrics, firingQuery(want...))
+}
+
+func firingQuery(want ...alert) query {
 	firing := query{Expr: `count by (alertname, source, check) (ALERTS{alertstate="firing"})`}
 	for _, a := range want {
 		labels := fmt.Sprintf("alertname=%q", a.name)
@@ -263,7 +297,7 @@ func wantAlerts(t *testing.T, origin, metrics string, want ...alert) {
 		}
 		firing.Want = append(firing.Want, sample{Labels: "{" + labels + "}", Value: 1})
 	}
-	evaluate(t, origin, metrics, firing)
+	return firing
 }
 
 var exposedSample = regexp.MustCompile(`(?m)^(\w+)(?:\{(.*)\})? (\S+)$`)
@@ -272,33 +306,51 @@ var exposedSample = regexp.MustCompile(`(?m)^(\w+)(?:\{(.*)\})? (\S+)$`)
 // every minute.
 func evaluate(t *testing.T, origin, metrics string, queries ...query) {
 	t.Helper()
-	var series []map[string]string
-	for _, match := range exposedSample.FindAllStringSubmatch(metrics, -1) {
+	evaluateChange(t, origin, metrics, metrics, queries...)
+}
+
+// evaluateChange is evaluate for metrics that change after the first two scrapes.
+func evaluateChange(t *testing.T, origin, before, after string, queries ...query) {
+	t.Helper()
+	earlier := make(map[string]string)
+	for _, match := range exposedSample.FindAllStringSubmatch(before, -1) {
+		earlier[match[1]+match[2]] = match[3]
+	}
+	var input []series
+	for _, match := range exposedSample.FindAllStringSubmatch(after, -1) {
+		first := cmp.Or(earlier[match[1]+match[2]], "_")
 		for _, instance := range []string{"a", "b"} {
-			series = append(series, map[string]string{
-				"series": fmt.Sprintf("%s{instance=%q,pod=%q,%s}", match[1], instance, instance, match[2]),
-				"values": strings.Repeat(match[3]+" ", int(evaluationTime.Minutes())+1),
+			input = append(input, series{
+				Name:   fmt.Sprintf("%s{instance=%q,pod=%q,%s}", match[1], instance, instance, match[2]),
+				Values: strings.Repeat(first+" ", 2) + strings.Repeat(match[3]+" ", int(evaluationTime.Minutes())-1),
 			})
 		}
 	}
 	for i := range queries {
 		queries[i].At = evaluationTime.String()
 	}
+	if output, err := runPromtool(t, time.Minute, input, queries); err != nil {
+		t.Errorf("with the metrics of %s: %v\n%s\n%s", origin, err, output, after)
+	}
+}
+
+// runPromtool evaluates alerts.yml after each sample of the input, and checks the queries.
+func runPromtool(t *testing.T, interval time.Duration, input []series, queries []query) ([]byte, error) {
+	t.Helper()
 	rules, err := filepath.Abs("alerts.yml")
 	if err != nil {
 		t.Fatal(err)
 	}
 	text, _ := json.Marshal(map[string]any{ // JSON is valid YAML.
-		"rule_files": []string{rules},
-		"tests":      []any{map[string]any{"interval": "1m", "input_series": series, "promql_expr_test": queries}},
+		"rule_files":          []string{rules},
+		"evaluation_interval": interval.String(),
+		"tests":               []any{map[string]any{"interval": interval.String(), "input_series": input, "promql_expr_test": queries}},
 	})
 	file := filepath.Join(t.TempDir(), "test.yml")
 	if err := os.WriteFile(file, text, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if output, err := exec.Command(lookPath(t, "promtool"), "test", "rules", file).CombinedOutput(); err != nil {
-		t.Errorf("with the metrics of %s: %v\n%s\n%s", origin, err, output, metrics)
-	}
+	return exec.Command(lookPath(t, "promtool"), "test", "rules", file).CombinedOutput()
 }
 
 func openService(t *testing.T, dsn string) (*gorm.DB, http.Handler) {

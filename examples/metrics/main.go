@@ -33,7 +33,9 @@ func instrument(open func(idempotency.Config) (*gorm.DB, error)) (*gorm.DB, http
 	}
 	withMeter := idempotencyotel.WithMeterProvider(metric.NewMeterProvider(metric.WithReader(reader)))
 
-	gormDB, err := open(idempotencyotel.Instrument(idempotency.Config{}, withMeter))
+	// The gauge of the oldest key covers the sources that have a retry horizon.
+	config := idempotency.Config{Sources: map[string]idempotency.SourceConfig{"stripe": {RetryHorizon: 3 * 24 * time.Hour}}}
+	gormDB, err := open(idempotencyotel.Instrument(config, withMeter))
 	if err != nil {
 		return nil, nil, err
 	}
