@@ -254,6 +254,7 @@ func TestCommandsOnCitus(t *testing.T) {
 		{args: "show shop evt_1", want: "shop|evt_1"},
 		{args: "stats --json", want: `"keys": 40|"exact": true`},
 		{args: "doctor --json", want: `"keys": 40`},
+		{args: "doctor --source other=30d/3d --strict", want: `"other": oldest key 10d 0h`},
 		{args: "sweep --dry-run --json --retention 30d --yes", want: `"overdue": 10`},
 		{args: "sweep --json --retention 30d --yes", want: `"deleted": 10,|"caught_up": true`},
 		{args: "show evt_1", want: "other|evt_1"},
@@ -280,6 +281,7 @@ func TestCommandsIgnoreDateStyleOnCitus(t *testing.T) {
 	runSteps(t, dsn.String(), []step{
 		{args: "list" + period, want: "evt_20"},
 		{args: "list evt_2" + period, want: "evt_20"},
+		{args: "doctor --source shop=5000d/3d --strict", want: "Findings: 0"},
 		{args: "sweep --dry-run --json", want: `"overdue": 20,`},
 		{args: "sweep --dry-run --json --retention 15d --source shop=5000d", want: `"held_back": 20,`},
 	})

@@ -29,7 +29,7 @@ const (
 )
 
 // openWithHorizons returns a handle on which the sources have a retry horizon, and the source "shop" has none.
-func openWithHorizons(t *testing.T, dsn string, sources ...string) *gorm.DB {
+func openWithHorizons(t testing.TB, dsn string, sources ...string) *gorm.DB {
 	t.Helper()
 	config := idempotency.Config{Sources: map[string]idempotency.SourceConfig{"shop": {}}}
 	for _, source := range sources {
