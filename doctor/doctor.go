@@ -104,8 +104,8 @@ type Report struct {
 // If it cannot read one of those two tables before the deadline of ctx, it reports [TableUnreadable], and does not fail.
 //
 // For [Report.OldestKeys] it sends one query per source, which normally reads few keys. For a large source that began late,
-// it reads the older keys of all other sources. These queries come last, and have 15 s in all. A source that is not read by
-// then, or by the deadline of ctx, has an [OldestKey.Problem], and Inspect does not fail.
+// it reads the older keys of all other sources. These queries come last. Together they have 15 s, or half of the time that is
+// left before the deadline of ctx. A source that is not read by then has an [OldestKey.Problem], and Inspect does not fail.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check of the keys
 // could not run: db is invalid or in a transaction, ctx is done, or the database returned an error.

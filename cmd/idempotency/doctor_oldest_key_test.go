@@ -23,9 +23,9 @@ func TestDoctorFindsKeysThatAreDeletedTooEarly(t *testing.T) {
 			{deleteAll + expiringKeys(t, "stripe", 1, 30), check, 0,
 				"Findings: 0|\"stripe\": oldest key 1d 0h, retry horizon 3d 0h|NOTE  deleted-early|late retries|--strict"},
 			{"", check + " --json", 0, `"healthy": true|"oldest_key_seconds": 86|"retry_horizon_seconds": 259200|"note": "A source has no key`},
-			{"", check + " --strict", 2, "Findings: 1\n\nCRITICAL  deleted-early\n|1 of 1 sources|\nFix: "},
+			{"", check + " --strict", 2, "Findings: 1\n\nCRITICAL  deleted-early\n|found: 1 of 1.|\nFix: "},
 			{"", check + " --strict --json", 2, `"healthy": false|"check": "deleted-early"|"severity": "critical"`},
-			{"", "doctor --source stripe=30d/3d --source shop=30d/3d --strict", 2, "CRITICAL  deleted-early|1 of 2 sources"},
+			{"", "doctor --source stripe=30d/3d --source shop=30d/3d --strict", 2, "CRITICAL  deleted-early|found: 1 of 2."},
 			{"", "doctor --source stripe=30d/23h --strict", 0, "Findings: 0"},
 
 			{deleteAll, check, 0, "Findings: 0|\"stripe\": no keys, retry horizon 3d 0h|NOTE  deleted-early"},
@@ -56,6 +56,7 @@ func TestStrictDoctorReportsDeletedEarlyOnce(t *testing.T) {
 		runSteps(t, d.DSN, []step{
 			{"ANALYZE idempotency_keys", check, 0, "Findings: 0"},
 			{"DELETE FROM idempotency_keys WHERE source = 'stripe'", check, 2, "Findings: 1\n\nCRITICAL  deleted-early|ANALYZE"},
+			{"", "doctor --source stripe=30d/3d", 0, "NOT CHECKED  deleted-early|requires --retention"},
 			{"", check + " --strict", 2, "Findings: 1\n\nCRITICAL  deleted-early|\"stripe\": no keys"},
 		})
 	}, testdb.PostgreSQL)
@@ -66,7 +67,7 @@ func TestDoctorListsYoungSourcesFirst(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
-		args := []string{"doctor", "--dsn", dsn, "--source", "young=30d/3d"}
+		args := []string{"doctor", "--dsn", dsn, "--retention", "30d", "--source", "young=30d/3d"}
 		seed := durableCommits(t)
 		for n := range maxDiagnosedSources {
 			source := fmt.Sprint("tenant-", n)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -36,9 +37,6 @@ func (k OldestKey) String() string {
 	return fmt.Sprintf("%q: %s, retry horizon %s", k.Source, age, FormatAge(k.RetryHorizon))
 }
 
-// oldestKeysTimeout limits the queries of all sources together. An application may have a source per tenant.
-const oldestKeysTimeout = 15 * time.Second
-
 const deletedEarlyRunbook = FindingsGuide + "#deleted-early"
 
 // YoungKeysNote is the note for a source that has no key as old as its horizon.
@@ -51,7 +49,7 @@ const YoungKeysNote = "A source has no key as old as its retry horizon. That is 
 //
 // It is not part of [Triage.Inspect], because it can take seconds, and the web UI does not show its result.
 func (t Triage) AddOldestKeys(ctx context.Context, report *Report) error {
-	ctx, cancel := context.WithTimeout(ctx, oldestKeysTimeout)
+	ctx, cancel := context.WithTimeout(ctx, oldestKeysTimeout(ctx))
 	defer cancel()
 	for _, source := range slices.Sorted(maps.Keys(t.RetryHorizons)) {
 		age, err := t.oldestKeyAge(ctx, report, source)
@@ -69,6 +67,16 @@ func (t Triage) AddOldestKeys(ctx context.Context, report *Report) error {
 	return nil
 }
 
+// oldestKeysTimeout limits the queries of all sources together, because an application may have a source per tenant. It leaves
+// half of the remaining time to a caller that has more to do before its deadline.
+func oldestKeysTimeout(ctx context.Context) time.Duration {
+	const limit = 15 * time.Second
+	if deadline, hasDeadline := ctx.Deadline(); hasDeadline {
+		return min(limit, time.Until(deadline)/2)
+	}
+	return limit
+}
+
 func (t Triage) oldestKeyAge(ctx context.Context, report *Report, source string) (time.Duration, error) {
 	if report.Has("schema") { // A query could succeed and miss keys, as with row-level security.
 		return 0, fmt.Errorf("the table %s is missing or unusable", t.Table)
@@ -83,16 +91,23 @@ func (t Triage) oldestKeyAge(ctx context.Context, report *Report, source string)
 // RequireOldKeys adds the finding store.CheckDeletedEarly unless every source passes. It replaces the store's finding of
 // that name, which names no source.
 func (r *Report) RequireOldKeys() {
-	failed := slices.DeleteFunc(slices.Clone(r.OldestKeys), OldestKey.Passes)
+	var failed []string
+	for _, key := range r.OldestKeys {
+		if !key.Passes() {
+			failed = append(failed, key.String())
+		}
+	}
 	if len(failed) == 0 {
 		return
 	}
+	const maxExamples = 5
+	examples := strings.Join(failed[:min(len(failed), maxExamples)], "; ")
 	r.remove(store.CheckDeletedEarly)
 	r.Add(store.Finding{
 		Check:    store.CheckDeletedEarly,
 		Severity: store.Critical,
-		Message: fmt.Sprintf("No key as old as the retry horizon was found for %d of %d sources, such as %s. "+
-			"If keys were deleted, late retries of their events will be reprocessed.", len(failed), len(r.OldestKeys), failed[0]),
+		Message: fmt.Sprintf("Sources in which no key as old as the retry horizon was found: %d of %d. They include %s. "+
+			"If keys were deleted, late retries of their events will be reprocessed.", len(failed), len(r.OldestKeys), examples),
 		Remedy: "Find what deletes the keys, such as a cleanup job or a shorter retention. If a source is new, or its oldest key " +
 			"is unknown, see " + deletedEarlyRunbook,
 	})

@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"gorm.io/gorm"
@@ -205,6 +206,31 @@ func TestOldestKeyThatTimesOutIsUnknown(t *testing.T) {
 		cancel()
 		if err := target.AddOldestKeys(canceled, report); !errors.Is(err, context.Canceled) {
 			t.Errorf("got %v, want context.Canceled", err)
+		}
+	})
+}
+
+// stuckAdmin never finds an oldest key.
+type stuckAdmin struct{ store.Admin }
+
+func (stuckAdmin) OldestKeyAge(ctx context.Context, _ string) (time.Duration, error) {
+	<-ctx.Done()
+	return 0, ctx.Err()
+}
+
+// A health endpoint may run further checks with the same deadline.
+func TestSlowOldestKeysLeaveTimeForTheCaller(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		target := triage.Triage{Admin: stuckAdmin{}, RetryHorizons: map[string]time.Duration{"github": horizon, "stripe": horizon}}
+		for _, timeout := range []time.Duration{time.Second, time.Hour} {
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			report := &triage.Report{HealthReport: &store.HealthReport{}}
+			err := target.AddOldestKeys(ctx, report)
+			if err != nil || ctx.Err() != nil || len(report.OldestKeys) != 2 || report.OldestKeys[1].Problem == "" {
+				t.Errorf("%v: got %#v, %v and the context's %v; want two problems and time left", timeout, report.OldestKeys, err, ctx.Err())
+			}
+			cancel()
 		}
 	})
 }
