@@ -8,8 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/jackc/pgx/v5"
-
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
@@ -96,14 +94,13 @@ func TestFormatDurationRoundTrips(t *testing.T) {
 
 func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 	t.Parallel()
-	manual, err := os.ReadFile("../../docs/reference/recipes.md")
+	manual, err := os.ReadFile("../../docs/operations.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	check := regexp.MustCompile(`(?m)^idempotency (list .*) \| grep -q (\w+)$`).FindStringSubmatch(string(manual))
-	query := regexp.MustCompile(`SELECT event_id FROM [^;]+`).FindString(string(manual))
-	if check == nil || query == "" {
-		t.Fatal("docs/reference/recipes.md does not have both checks")
+	check := regexp.MustCompile(`(?m)^idempotency (doctor .* --strict)$`).FindStringSubmatch(string(manual))
+	if check == nil {
+		t.Fatal("docs/operations.md does not have the check")
 	}
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
@@ -112,8 +109,7 @@ func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 			change string
 			passes bool
 		}{
-			{"only recent keys", strings.ReplaceAll(expiringKeys(t, "stripe", 1, 2), "evt_", "new_"), false},
-			{"keys from before the retention was shortened", expiringKeys(t, "stripe", 20, 30), false},
+			{"only recent keys", durableCommits(t) + strings.ReplaceAll(expiringKeys(t, "stripe", 1, 30), "evt_", "new_"), false},
 			{"keys of another source", expiringKeys(t, "shop", 3, 30), false},
 			{"keys from before the retry period", strings.ReplaceAll(expiringKeys(t, "stripe", 3, 30), "evt_", "old_"), true},
 			{"those keys are deleted", "DELETE FROM idempotency_keys WHERE event_id LIKE 'old%'", false},
@@ -121,24 +117,11 @@ func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 			{"the command fails", "DROP TABLE idempotency_keys", false},
 		} {
 			testsql.Exec(t, dsn, stage.change)
-			got := captureStreams(t, dsn, strings.Fields(check[1])...)
-			if passes := strings.Contains(got.stdout, check[2]); passes != stage.passes {
-				t.Errorf("%s: the check passes: %t, want %t: %+v", stage.name, passes, stage.passes, got)
-			}
-			if testdb.Of(t).Has(testdb.PostgreSQL) && returnsRow(t, dsn, query) != stage.passes {
-				t.Errorf("%s: the query passes: %t, want %t", stage.name, !stage.passes, stage.passes)
+			var out strings.Builder
+			status := run(t.Context(), append(strings.Fields(check[1]), "--dsn", dsn), &out, &out)
+			if passes := status == 0; passes != stage.passes {
+				t.Errorf("%s: the check passes: %t, want %t:\n%s", stage.name, passes, stage.passes, &out)
 			}
 		}
 	})
-}
-
-// returnsRow reports whether a query of one column succeeds on PostgreSQL, and has a result.
-func returnsRow(t *testing.T, dsn, query string) bool {
-	t.Helper()
-	conn, err := pgx.Connect(t.Context(), dsn)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer conn.Close(t.Context())
-	return conn.QueryRow(t.Context(), query).Scan(new(string)) == nil
 }
