@@ -218,24 +218,24 @@ func testDetectsEarlyDeletion(f *fixture) {
 
 func testOldestKeyAge(f *fixture) {
 	const source = `it's "é" \ 100%`
-	ageOf := func(source string) time.Duration {
+	oldestAge := func() time.Duration {
 		f.Helper()
 		age, err := f.admin().OldestKeyAge(f.ctx, source)
 		f.noError("OldestKeyAge", err)
 		return age
 	}
-	wantEqual(f, "age in an empty table", ageOf(source), 0)
+	wantEqual(f, "age in an empty table", oldestAge(), 0)
 
 	f.insert(agedKey(f.key("older"), 20*day, 30*day))
-	wantEqual(f, "age without keys", ageOf(source), 0)
+	wantEqual(f, "age without keys", oldestAge(), 0)
 
 	f.insert(agedKey(store.Key{Source: source, EventID: "future"}, -day, 30*day))
-	wantEqual(f, "age of a key from the future is positive", ageOf(source) > 0, true)
+	wantEqual(f, "age of a key from the future is positive", oldestAge() > 0, true)
 
-	for i, days := range []time.Duration{2, 9, 5} {
-		f.insert(agedKey(store.Key{Source: source, EventID: strconv.Itoa(i)}, days*day, 30*day))
+	for i, age := range []time.Duration{2 * day, 9 * day, 5 * day} {
+		f.insert(agedKey(store.Key{Source: source, EventID: strconv.Itoa(i)}, age, 30*day))
 	}
-	wantEqual(f, "age", ageOf(source).Round(time.Hour), 9*day)
+	wantEqual(f, "age", oldestAge().Round(time.Hour), 9*day)
 
 	_, err := f.missingTableAdmin().OldestKeyAge(f.ctx, source)
 	f.wantError("OldestKeyAge without a table", err, store.ErrSchema)
