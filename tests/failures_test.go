@@ -212,10 +212,13 @@ func TestReasonOfAKilledSession(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		admin := db.WithContext(idempotency.WithoutScope(t.Context()))
 		want := perDatabase[string]{postgres: "SQLSTATE 57P01", mysql: "connection lost"}
-		for name, next := range map[string]func(*gorm.DB) error{
+		nextSteps := map[string]func(*gorm.DB) error{
 			"a statement": func(tx *gorm.DB) error { return tx.Exec("DELETE FROM orders").Error },
-			"a response":  func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, 200, nil, nil) },
-		} {
+		}
+		if testdb.Of(t).Has(testdb.MySQL) { // A pipelined connection sends the response with COMMIT, whose outcome is then unknown.
+			nextSteps["a response"] = func(tx *gorm.DB) error { return idempotency.RespondRaw(tx, 200, nil, nil) }
+		}
+		for name, next := range nextSteps {
 			_, _ = idempotency.Do(db, "s", name, nil, func(tx *gorm.DB) error {
 				killSession(t, admin, uint32(sessionID(t, tx)))
 				return next(tx)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
 // A cleanup job deletes the keys after a day, although the provider retries for three.
@@ -74,7 +75,7 @@ func TestDoctorListsYoungSourcesFirst(t *testing.T) {
 			seed += expiringKeys(t, source, 5, 30)
 			args = append(args, "--source", source+"=30d/3d")
 		}
-		runSteps(t, dsn, []step{{sql: seed, args: "doctor"}})
+		testsql.Exec(t, dsn, seed)
 
 		var out bytes.Buffer
 		status := run(t.Context(), args, &out, &out)

@@ -49,7 +49,6 @@ func TestEndingAStuckEventOnMySQL(t *testing.T) {
 		})
 		session := <-frozen
 
-		// The server refreshes this table only after 100 ms without a read.
 		await(t, "the query lists the session", func() bool { return slices.Contains(runHolderQuery(t, db), session) })
 		testsql.Exec(t, dsn, fmt.Sprint("KILL ", session))
 		await(t, "the query omits the session", func() bool { return !slices.Contains(runHolderQuery(t, db), session) })
@@ -89,6 +88,7 @@ func runHolderQuery(t *testing.T, db *gorm.DB) (sessions []int64) {
 	return sessions
 }
 
+// await polls slowly, because the server refreshes innodb_trx only after 100 ms without a read.
 func await(t *testing.T, what string, condition func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(time.Minute); !condition(); time.Sleep(200 * time.Millisecond) {

@@ -54,6 +54,7 @@ func TestMigrateReportsThatOrderingKeysAreMissing(t *testing.T) {
 		runSteps(t, dsn, []step{
 			{"", "migrate validate --inbox --strict", 0, "is valid.\n" + note},
 			{"", "migrate validate --inbox --json", 0, `"warnings": []|` + note},
+			{"", "migrate validate --inbox", 0, "\n  idempotency migrate sql --inbox --dialect " + testdb.Of(t).Name + "\n"},
 			{"", "migrate up --strict", 0, "is up to date"},
 		})
 

@@ -91,8 +91,8 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 	// OldestKeyAge returns the time since the claim of a source's oldest key, on the database's clock. The age is positive,
 	// unless the source has no keys. It is bounded, and does not check the schema.
 	//
-	// A store that cannot sort by claim time cheaply uses the key that expires first. That is the oldest one unless the
-	// retention was shortened, and otherwise a younger one.
+	// A store that cannot sort by claim time cheaply uses the key that expires first. That can be a younger one
+	// if the retention was shortened, or if older keys have no expiry time.
 	OldestKeyAge(ctx context.Context, source string) (time.Duration, error)
 
 	// HasKeysWithoutExpiry reports whether any key has no expiry time, like those claimed by earlier versions. It has

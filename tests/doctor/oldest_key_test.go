@@ -141,6 +141,19 @@ func TestOldestKeyWithMixedRetentions(t *testing.T) {
 	})
 }
 
+// Other code can store any text as a time on SQLite. Such a key sorts first, and must not count as a very old one.
+func TestInvalidClaimTimeDoesNotPass(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := backlogtest.WithoutInbox(t)
+		d.AddKeys("stripe", hour)
+		d.Exec("UPDATE idempotency_keys SET claimed_at = '0000-00-00 00:00:00'")
+
+		report := inspect(t, openWithHorizons(t, d.DSN, "stripe"))
+		wantOldestKeys(t, report, doctor.OldestKey{Source: "stripe", RetryHorizon: horizon, Note: triage.YoungKeysNote})
+	}, testdb.SQLite)
+}
+
 func TestKeysThatAPolicyHidesAreUnknown(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -299,7 +299,8 @@ func (r Reader) checkOverdue(retention store.RetentionPolicy, report *store.Heal
 const MaxKeysOfSmallSource = 10_000
 
 // OldestKeyAge implements store.Admin. For a large source, it reads the index on claimed_at up to the source's first key.
-// For a small one, that could be the whole index, so it uses the primary key. The planners choose badly between the two.
+// For a small one, that could be the whole index, so it uses the primary key. The query makes that choice itself,
+// because a planner may have no statistics.
 func (a Admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
 	keysOfSource := a.Keys.Name + ForcePrimaryKey + " WHERE source = ?"
 	isSmall := "(SELECT 1 FROM " + keysOfSource + " LIMIT 1 OFFSET " + strconv.Itoa(MaxKeysOfSmallSource) + ") IS NULL"
