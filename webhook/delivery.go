@@ -2,6 +2,7 @@ package webhook
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
@@ -9,6 +10,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/snapshot"
 )
 
 // delivery is a webhook event or API request, together with its idempotency key.
@@ -56,11 +58,12 @@ func (d delivery) event() Event {
 // do claims the delivery's key and runs handle, like [idempotency.Do]. If the event is already stored under its earlier
 // ID, do skips handle, copies that response to the new key, and returns it.
 func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
+	lookUpEarlier := d.prepareLookup(db)
 	var handlerErr error
 	var earlier *idempotency.Result
 	result, err := idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) (err error) {
 		defer func() { handlerErr = err }()
-		earlier, err = d.findEarlier(tx)
+		earlier, err = lookUpEarlier(tx)
 		if err != nil {
 			return err
 		}
@@ -83,15 +86,32 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 	return result, nil
 }
 
-// findEarlier returns the response stored under the event's earlier ID, or nil if there is none.
-func (d delivery) findEarlier(tx *gorm.DB) (*idempotency.Result, error) {
+// earlierLookup returns the response stored under the event's earlier ID, or nil if there is none. tx is the handler's.
+type earlierLookup func(tx *gorm.DB) (*idempotency.Result, error)
+
+// prepareLookup returns the lookup with which the delivery's transaction begins.
+//
+// At MySQL's REPEATABLE READ, a read there would take the transaction's snapshot, and the handler would read old rows even
+// after a row lock. prepareLookup then makes the lookup itself, at READ COMMITTED, which also detects a delivery in flight.
+// Its result still matters only if the event has no key of its own.
+func (d delivery) prepareLookup(db *gorm.DB) earlierLookup {
 	couldBeStored := d.earlierID != "" && len(d.earlierID) <= maxIDBytes
 	if !couldBeStored || d.earlierID == d.id {
-		return nil, nil
+		return func(*gorm.DB) (*idempotency.Result, error) { return nil, nil }
 	}
-	// A call inside a transaction rejects these two options, which the delivery has already applied.
-	opts := append(slices.Clip(d.opts), idempotency.WithBefore(nil), idempotency.WithTxOptions(nil))
-	result, err := idempotency.Replay(tx, d.source, d.earlierID, d.payload, opts...)
+	if snapshot.TakenByFirstRead(db, d.opts) {
+		earlier, err := d.findEarlier(db, &sql.TxOptions{Isolation: sql.LevelReadCommitted})
+		return func(*gorm.DB) (*idempotency.Result, error) { return earlier, err }
+	}
+	return func(tx *gorm.DB) (*idempotency.Result, error) { return d.findEarlier(tx, nil) }
+}
+
+// findEarlier returns the response stored under the event's earlier ID, or nil if there is none. txOptions must be nil if db
+// is in a transaction.
+func (d delivery) findEarlier(db *gorm.DB, txOptions *sql.TxOptions) (*idempotency.Result, error) {
+	// The delivery's own values of these two options are not meant for the lookup.
+	opts := append(slices.Clip(d.opts), idempotency.WithBefore(nil), idempotency.WithTxOptions(txOptions))
+	result, err := idempotency.Replay(db, d.source, d.earlierID, d.payload, opts...)
 	switch {
 	case err == nil:
 		return result, nil

@@ -28,6 +28,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/contrib/idempotencygrpc"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/snapshottest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
@@ -285,4 +286,19 @@ func recovered(fn func()) (value any) {
 	defer func() { value = recover() }()
 	fn()
 	return nil
+}
+
+func TestRowLockIsEnoughAtRepeatableRead(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, level := range snapshottest.Levels {
+			s := newShop(t, idempotency.Config{Isolation: level})
+			ledger := snapshottest.New(t, s.db)
+			c := s.serve(func(ctx context.Context, _ any) (any, error) {
+				return &pb.SimpleResponse{}, ledger.Handle(s.db.WithContext(ctx))
+			})
+			requireProcessed(t, c.create("k"))
+			ledger.RequireCurrentReads()
+		}
+	}, testdb.MySQL)
 }

@@ -107,6 +107,14 @@ var webhookMutants = []mutant{
 		tests: []string{"TestKeysOfEarlierVersionAreReplayed"},
 	},
 	{
+		name:  "earlier-id-takes-the-snapshot",
+		file:  "webhook/delivery.go",
+		old:   "if snapshot.TakenByFirstRead(db, d.opts) {",
+		new:   "if snapshot.TakenByFirstRead(db, d.opts) && false {",
+		pkg:   "tests",
+		tests: []string{"TestRowLockIsEnoughAtRepeatableRead"},
+	},
+	{
 		name:  "delivery-outlives-its-request",
 		file:  "webhook/retry.go",
 		old:   "detach := context.AfterFunc(ctx, cancel)",

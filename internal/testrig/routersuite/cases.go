@@ -13,12 +13,14 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"testing"
 	"testing/iotest"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/snapshottest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -561,4 +563,27 @@ func testOwnContext(f *fixture) {
 	f.expectCounts(1, 0)
 	f.sendTwice(request{}, http.StatusOK)
 	f.expectCounts(2, 2)
+}
+
+// At MySQL's REPEATABLE READ, a handler that begins with a row lock reads current rows, although its key has an earlier ID.
+func testRowLockIsEnough(t *testing.T, router Router) {
+	t.Helper()
+	sender := *byEvent.Sender
+	sender.EarlierID = webhook.HeaderID("X-Customer")
+	for levelName, level := range snapshottest.Levels {
+		for name, guard := range map[string]Guard{"IdempotencyKey": byKey, "EventID": {Sender: &sender}} {
+			t.Run(name+" at "+levelName, func(t *testing.T) {
+				f := &fixture{t: t, db: Open(t, idempotency.Config{Isolation: level}), router: router}
+				ledger := snapshottest.New(t, f.db)
+				f.start(func(c Context) error {
+					if err := ledger.Handle(f.db.WithContext(c.RequestContext())); err != nil {
+						return err
+					}
+					return c.NoContent(http.StatusNoContent)
+				}, guard)
+				f.expectStatus(f.send(request{header: map[string]string{"Idempotency-Key": `"quoted"`}}), http.StatusNoContent)
+				ledger.RequireCurrentReads()
+			})
+		}
+	}
 }

@@ -1,5 +1,5 @@
 // Package routersuite is the test suite that every router adapter passes, on every database. It may import the
-// library's public packages, testdb, GORM and the Standard Webhooks library, but no router.
+// library's public packages, testdb, snapshottest, GORM and the Standard Webhooks library, but no router.
 //
 // An adapter's tests implement [Router] with the router's own API, and call [Run]. The example programs call [Stress].
 package routersuite
@@ -127,6 +127,9 @@ func Run(t *testing.T, router Router) {
 			limited := Open(t, idempotency.Config{HandlerTimeout: 100 * time.Millisecond, Wait: waitTimeout, MaxResponseBytes: -1}, &order{})
 			testEndlessStream(&fixture{t: t, db: limited, router: router})
 		})
+		if testdb.Of(t).Has(testdb.MySQL) {
+			t.Run("row lock", func(t *testing.T) { testRowLockIsEnough(t, router) })
+		}
 		t.Run("stress", func(t *testing.T) { testStress(t, router) })
 	})
 }

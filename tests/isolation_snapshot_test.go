@@ -1,0 +1,246 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/snapshottest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// senderWithEarlierID looks each new event up under a second ID, as the presets of GitHub, Shopify and Slack do.
+var senderWithEarlierID = webhook.Sender{
+	Source: "s",
+	Verify: trustedSender.Verify,
+	ID:     trustedSender.ID,
+	EarlierID: func(header http.Header, _ []byte) (string, error) {
+		return "earlier " + header.Get("Idempotency-Key"), nil
+	},
+}
+
+// optionEntryPoint is an entryPoint that takes options.
+type optionEntryPoint func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error
+
+// ownTransactions has every entry point that begins a transaction, with the settings that make it send the most statements.
+// The integrations have the same test in their own modules.
+var ownTransactions = map[string]optionEntryPoint{
+	"Idempotent": viaIdempotent,
+	"DoValue": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		_, _, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (int, error) { return 1, handler(tx) }, opts...)
+		return err
+	},
+	"WithBefore": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		return viaProcess(db, id, handler, append(opts, idempotency.WithBefore(func(context.Context, string) error { return nil }))...)
+	},
+	"Connection": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		return db.Connection(func(conn *gorm.DB) error {
+			return viaProcess(conn.Session(&gorm.Session{}), id, handler, opts...)
+		})
+	},
+	"DoBatch": viaBatchWithDuplicate,
+	"WithStrictOrder": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		return viaBatchWithDuplicate(db, id, handler, append(opts, idempotency.WithStrictOrder())...)
+	},
+	"Process": viaProcess,
+	"Handler": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		handle := func(tx *gorm.DB, _ webhook.Event) error { return handler(tx) }
+		return postEvent(db.Statement.Context, id, webhook.Handler(db, senderWithEarlierID, handle, opts...))
+	},
+	"EventID": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		return postEvent(db.Statement.Context, id, webhook.EventID(db, senderWithEarlierID, opts...)(asHTTPHandler(db, handler)))
+	},
+	"IdempotencyKey": func(db *gorm.DB, id string, handler func(*gorm.DB) error, _ ...idempotency.Option) error {
+		middleware := webhook.IdempotencyKey(db, func(*http.Request) string { return "client" })
+		quoted := `"` + id + `"` // A quoted key has an earlier ID.
+		return postEvent(db.Statement.Context, quoted, middleware(asHTTPHandler(db, handler)))
+	},
+	"Inbox.Handle": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		return viaInbox(db, func(in *inbox.Inbox) error {
+			in.Handle("s", func(tx *gorm.DB, _ inbox.Message) error { return handler(tx) }, opts...)
+			return in.Add(db, inbox.Message{Source: "s", ID: id, OrderingKey: "k"})
+		})
+	},
+	"Inbox.HandleExternal": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		return viaInbox(db, func(in *inbox.Inbox) error {
+			in.HandleExternal("s", func(context.Context, string, inbox.Message) (func(*gorm.DB) error, error) { return handler, nil }, opts...)
+			return in.Add(db, inbox.Message{Source: "s", ID: id})
+		})
+	},
+	"Inbox.Webhook": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+		return viaInbox(db, func(in *inbox.Inbox) error {
+			handle := func(tx *gorm.DB, _ webhook.Event) error { return handler(tx) }
+			return postEvent(db.Statement.Context, id, in.Webhook(senderWithEarlierID, handle, opts...))
+		})
+	},
+}
+
+func viaIdempotent(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+	_, err := idempotency.Wrap(db).Idempotent("s", id, nil, handler, opts...)
+	return err
+}
+
+func viaProcess(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+	event := webhook.Event{Header: http.Header{"Idempotency-Key": {id}}}
+	_, err := webhook.Process(db, senderWithEarlierID, event, handler, opts...)
+	return err
+}
+
+// viaBatchWithDuplicate delivers a batch that has the previous event too.
+func viaBatchWithDuplicate(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {
+	_, err := idempotency.DoBatch(db, "s", eventsOf("first", id), func(tx *gorm.DB, _ []idempotency.Event) error { return handler(tx) }, opts...)
+	return err
+}
+
+// viaInbox runs a new inbox, after receive has registered a handler and added a message.
+func viaInbox(db *gorm.DB, receive func(*inbox.Inbox) error) error {
+	in, err := inbox.New(db, inbox.Config{})
+	if err != nil {
+		return err
+	}
+	return errors.Join(receive(in), in.RunOnce(db.Statement.Context))
+}
+
+func TestRowLockIsEnoughAtRepeatableRead(t *testing.T) {
+	t.Parallel()
+	withOptions := []idempotency.Option{idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead})}
+	settings := map[string]struct {
+		level sql.IsolationLevel
+		opts  []idempotency.Option
+	}{
+		"ConnectionIsolation": {level: idempotency.ConnectionIsolation},
+		"RepeatableRead":      {level: sql.LevelRepeatableRead},
+		"WithTxOptions":       {opts: withOptions},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, enter := range ownTransactions {
+			for settingName, setting := range settings {
+				if name == "IdempotencyKey" && setting.opts != nil {
+					continue // It takes no such options.
+				}
+				t.Run(name+"/"+settingName, func(t *testing.T) {
+					t.Parallel()
+					db := openDB(t, dbOptions{dsn: testdb.Of(t).InboxDSN(t), config: idempotency.Config{Isolation: setting.level}})
+					ledger := snapshottest.New(t, db)
+					for _, id := range []string{"first", "second"} { // Only the first call on a pool checks the schema.
+						requireNoError(t, enter(db, id, ledger.Handle, setting.opts...))
+						ledger.RequireCurrentReads()
+					}
+				})
+			}
+		}
+	}, testdb.MySQL)
+}
+
+// statementHook is a logger that calls a function after each occurrence of a statement.
+type statementHook struct {
+	logger.Interface
+
+	statement string
+	call      func()
+}
+
+func (h *statementHook) Trace(_ context.Context, _ time.Time, statement func() (string, int64), _ error) {
+	if text, _ := statement(); strings.Contains(text, h.statement) {
+		h.call()
+	}
+}
+
+// A batch claims its keys in parts if another consumer keeps committing one between the lookup and the INSERT.
+func TestRowLockIsEnoughAfterABatchHasLostKeys(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const lostKeys = 4
+		dsn := testdb.Of(t).DSN(t)
+		other := openDB(t, dbOptions{dsn: dsn})
+		events := numberedEvents(2 * lostKeys)
+		lost := 0
+		beforeInsert := &statementHook{Interface: logger.Discard, statement: mysql.ShortenLockWait, call: func() {
+			if lost < lostKeys {
+				assertNoError(t, onGoroutine(func() error { return viaDo(other, events[lost].ID, writeOrder) }))
+				lost++
+			}
+		}}
+		db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: beforeInsert}, config: idempotency.Config{Isolation: sql.LevelRepeatableRead}})
+		ledger := snapshottest.New(t, db)
+
+		_, err := idempotency.DoBatch(db, "s", events, func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if want := len(events) - lostKeys; len(fresh) != want {
+				t.Errorf("got %d new events, want %d", len(fresh), want)
+			}
+			return ledger.Handle(tx)
+		})
+		requireNoError(t, err)
+		ledger.RequireCurrentReads()
+	}, testdb.MySQL)
+}
+
+// In the caller's transaction, the call's own reads can take the snapshot, so the manual says to lock before the call.
+func TestRowLockMustPrecedeACallInTheCallersTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, name := range []string{"Idempotent", "DoBatch", "Process"} {
+			enter := ownTransactions[name]
+			t.Run(name+"/before the call", func(t *testing.T) {
+				t.Parallel()
+				db := openDB(t, dbOptions{})
+				ledger := snapshottest.New(t, db)
+				requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+					return errors.Join(ledger.AddEntry(), ledger.Lock(tx), enter(tx, "e", ledger.Read))
+				}))
+				ledger.RequireCurrentReads()
+			})
+			t.Run(name+"/in the handler", func(t *testing.T) {
+				t.Parallel()
+				db := openDB(t, dbOptions{})
+				ledger := snapshottest.New(t, db)
+				requireNoError(t, db.Transaction(func(tx *gorm.DB) error { return enter(tx, "e", ledger.Handle) }))
+				ledger.RequireStaleRead()
+			})
+		}
+	}, testdb.MySQL)
+}
+
+// The lookup of an earlier ID has the same results inside the transaction and before it.
+func TestEarlierIDAtEachIsolationLevel(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, level := range []sql.IsolationLevel{sql.LevelDefault, idempotency.ConnectionIsolation, sql.LevelRepeatableRead} {
+			t.Run(fmt.Sprint(level), func(t *testing.T) {
+				t.Parallel()
+				dsn := testdb.Of(t).DSN(t)
+				earlierVersion := openDB(t, dbOptions{dsn: dsn})
+				db := openDB(t, dbOptions{dsn: dsn, maxConns: 1, config: idempotency.Config{Isolation: level, Wait: -1}})
+
+				requireNoError(t, viaDo(earlierVersion, "earlier e", func(tx *gorm.DB) error {
+					outside := db.WithContext(idempotency.WithoutScope(t.Context()))
+					assertError(t, viaProcess(outside, "e", mustNotRun(t)), idempotency.ErrInFlight)
+					return writeOrder(tx)
+				}))
+				requireNoError(t, viaProcess(db, "e", mustNotRun(t)))
+
+				requireNoError(t, idempotency.Forget(t.Context(), db, "s", "earlier e"))
+				requireNoError(t, viaProcess(db, "e", mustNotRun(t))) // The event now has its own key.
+
+				// A call inside a transaction or a handler cannot begin another transaction for the lookup.
+				requireNoError(t, db.Transaction(func(tx *gorm.DB) error { return viaProcess(tx, "joined", writeOrder) }))
+				requireNoError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
+					return viaProcess(db.WithContext(tx.Statement.Context), "nested", writeOrder)
+				}))
+				assertOrderCount(t, db, "e", 3)
+			})
+		}
+	}, testdb.RowLocks)
+}
