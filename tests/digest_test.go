@@ -192,3 +192,20 @@ func FuzzJSONDigest(f *testing.F) {
 		}
 	})
 }
+
+// A gateway signs each attempt of a form anew. JSONDigest cannot ignore those fields, and the error must not suggest that it can.
+func TestFormWithChangingFields(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{Digest: idempotency.JSONDigest("/time", "/sign")}})
+		_, err := idempotency.Do(db, "s", "e", []byte("trade=7&time=1&sign=a"), noopHandler)
+		requireNoError(t, err)
+		_, err = idempotency.Do(db, "s", "e", []byte("trade=7&time=2&sign=b"), mustNotRun(t))
+		requireError(t, err, idempotency.ErrDigestMismatch)
+		for _, advice := range []string{"leave them out of the payload", "JSONDigest (only for JSON)"} {
+			if !strings.Contains(err.Error(), advice) {
+				t.Errorf("got %q, want the advice %q", err, advice)
+			}
+		}
+	})
+}
