@@ -3,6 +3,9 @@ package tests
 import (
 	"context"
 	"errors"
+	"fmt"
+	"regexp"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -177,5 +180,36 @@ func TestOnCommitInAHookWaitsOnlyInsideAHandler(t *testing.T) {
 		p.assertSeen(0)
 		requireNoError(t, viaDo(db, "e", create))
 		p.assertSeen(0, 2)
+	})
+}
+
+// No duplicate repeats the function, so its log entry is all that an operator has.
+func TestPanicInOnCommitNamesItsEventAndLine(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		var line string
+		handler := func(tx *gorm.DB) error {
+			return idempotency.OnCommit(tx.Statement.Context, func(context.Context) {
+				_, file, number, _ := runtime.Caller(0)
+				line = fmt.Sprintf("%s:%d", file, number+2)
+				regexp.MustCompile("(" + secret) // The panic begins in the standard library, and its value has the argument.
+			})
+		}
+		requireNoError(t, viaDo(db, "stored", noopHandler))
+		requireNoError(t, viaDo(db, "single", handler))
+		_, err := idempotency.DoBatch(db, "s", eventsOf("stored", "a", "b"), func(tx *gorm.DB, _ []idempotency.Event) error { return handler(tx) })
+		requireNoError(t, err)
+
+		entries := logs.linesAt("error")
+		if len(entries) != 2 {
+			t.Fatalf("got the errors %q, want two", entries)
+		}
+		for i, events := range []string{`event "single" of source "s"`, `events ["a" "b"] of source "s"`} {
+			if !strings.Contains(entries[i], events) || !strings.Contains(entries[i], line) || strings.Contains(entries[i], secret) {
+				t.Errorf("got %q, want %s and %s, without the panic's value", entries[i], events, line)
+			}
+		}
 	})
 }
