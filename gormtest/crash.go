@@ -18,6 +18,9 @@ const maxRequests = 200
 // firstCrashedEvent follows the events that have no crash.
 const firstCrashedEvent = 2
 
+// inboxAdvice ends the failures that a worker of an inbox can cause.
+const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
+
 // CrashPoints tests that a handler processes an event exactly once, wherever its database connection breaks. Unlike in
 // a real crash, the process keeps its memory.
 //
@@ -47,15 +50,11 @@ const firstCrashedEvent = 2
 //   - Likewise, a request that a cache sometimes skips can take the crashes of a similar one, but not of the commit.
 //   - A batch can be split after a crash. If its handler updates one row for all events, pass that table to [WithExempt].
 //
-// # Endpoints with an inbox
+// # Handlers of an inbox
 //
-// Each event must be processed, so an endpoint that only stores it needs a worker. Pass the inbox table to [WithExempt],
-// and start the worker like this at the end of deliver. The crashes then test the endpoint, and not the worker.
-//
-//	go func() { // CrashPoints waits only for goroutines that run your own code, unlike "go in.RunOnce(ctx)".
-//		<-ctx.Done() // Otherwise a crash can hit the worker before deliver returns, which fails the test.
-//		_ = in.RunOnce(context.WithoutCancel(ctx))
-//	}()
+// Test such a handler without its inbox: pass it to webhook.Handler, as examples/inbox does, or call it in Do. Do not call
+// Run or RunOnce in deliver. A worker in the background gets no crashes, so a faulty handler would pass. A crash in RunOnce
+// only postpones the message, so a correct handler would fail.
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
 	c := &crashTest{harness: newHarness(t, db, deliver, opts)}
@@ -204,7 +203,7 @@ func (c *crashTest) checkRecovery(event int, location, response string, err erro
 	changes := c.collectChanges()
 	if succeeded && changes.claims() == 0 {
 		c.t.Fatalf("gormtest: event %d was acknowledged but not committed when the connection broke %s\n"+
-			"report success only if Idempotent or Do returns no error", event, location)
+			"report success only if Idempotent or Do returns no error; "+inboxAdvice, event, location)
 	}
 
 	retryResponse, err := c.deliver(c.db, event)
@@ -250,7 +249,7 @@ func (c *crashTest) compareWithBaseline(changes changeSet) (difference countDiff
 func (c *crashTest) crashAdvice(event int, difference countDifference) string {
 	switch {
 	case !difference.kind.outsideClaimTx:
-		return c.seedAdvice(event) + "\notherwise, keep the handler's state in the database, not in memory"
+		return c.seedAdvice(event) + "\notherwise, keep the handler's state in the database, not in memory; " + inboxAdvice
 	case difference.got > difference.want:
 		return "the write was not rolled back: make it inside the handler, using tx or GORM with the handler's context"
 	default:

@@ -111,7 +111,7 @@ func (h *harness) requireClaim(event int, response string) changeSet {
 		h.t.Fatalf("gormtest: event %d succeeded but claimed no idempotency key; response: %s%s\n"+
 			"call Idempotent or Do with the event's own ID and return its error; seed the event's data, so that it is not skipped; "+
 			"use a new database for each call of Hammer or CrashPoints\n"+
-			"if a goroutine makes the call, wait for it before you report success; for an inbox, see the documentation of CrashPoints",
+			"if a goroutine makes the call, wait for it before you report success; "+inboxAdvice,
 			event, abbreviate(response), h.describeOutsideWrites(changes))
 	}
 	claimRecorded := slices.ContainsFunc(h.Statements(), func(s Statement) bool { return h.isClaim(s.Text) })

@@ -12,7 +12,7 @@ import (
 //
 // The trigger function runs with its creator's privileges, because a handler may write under a role that has no access
 // to the schema. It ignores an update that changes nothing, which is harmless to repeat. A partition is watched through
-// its parent.
+// its parent. So is a chunk of TimescaleDB, which inherits from its hypertable, and receives a copy of that table's trigger.
 const postgresJournalSQL = `
 SET LOCAL lock_timeout = '5s';
 CREATE SCHEMA gormtest;
@@ -27,7 +27,9 @@ DO $$ DECLARE name text; BEGIN
 		WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't' AND oid >= 16384 -- skip system tables
 		AND oid NOT IN ('gormtest.journal'::regclass, '%[1]s'::regclass, coalesce(to_regclass('%[2]s'), 0)) -- skip our own tables
 		AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') -- skip extensions
+		ORDER BY EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid) -- hypertables before their chunks
 	LOOP
+		CONTINUE WHEN EXISTS (SELECT FROM pg_trigger WHERE tgrelid = name::regclass AND tgfoid = 'gormtest.note'::regproc);
 		EXECUTE format('CREATE TRIGGER gormtest AFTER INSERT OR UPDATE OR DELETE ON %%s
 			FOR EACH ROW EXECUTE FUNCTION gormtest.note(%%L)', name, name);
 	END LOOP;

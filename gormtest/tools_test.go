@@ -78,6 +78,39 @@ func TestJournalLogsEveryChange(t *testing.T) {
 	requireFailure(t, "another test is using this database", func(test *fakeTest) { Hammer(test, db, deliver) })
 }
 
+// TimescaleDB copies a hypertable's trigger to its chunks, which inherit from it and can be in any schema. An event trigger does
+// that here. The child of an ordinary table gets no copy.
+func TestJournalWatchesChunksOnce(t *testing.T) {
+	t.Parallel()
+	db := openShop(t)
+	execute := func(statement string) {
+		t.Helper()
+		if err := db.Exec(statement).Error; err != nil {
+			t.Fatalf("%s: %v", statement, err)
+		}
+	}
+	execute(`CREATE SCHEMA chunks; CREATE TABLE chunks.first (id int); CREATE TABLE readings (id int);
+		ALTER TABLE chunks.first INHERIT readings; CREATE TABLE chunks.second () INHERITS (readings);
+		CREATE TABLE notes (id int); CREATE TABLE drafts () INHERITS (notes);
+		CREATE FUNCTION copy_to_chunks() RETURNS event_trigger LANGUAGE plpgsql AS $$ DECLARE definition text; BEGIN
+			FOR definition IN SELECT replace(pg_get_triggerdef(t.oid), 'public.readings', inhrelid::regclass::text)
+				FROM pg_event_trigger_ddl_commands() JOIN pg_trigger t ON t.oid = objid JOIN pg_inherits ON inhparent = tgrelid
+				WHERE tgrelid = 'readings'::regclass
+			LOOP EXECUTE definition; END LOOP;
+		END $$;
+		CREATE EVENT TRIGGER copy_to_chunks ON ddl_command_end WHEN TAG IN ('CREATE TRIGGER') EXECUTE FUNCTION copy_to_chunks()`)
+	h := newHarness(t, db, nil, nil)
+	defer h.close()
+
+	for table, want := range map[string]string{"chunks.first": "readings", "chunks.second": "readings", "drafts": "drafts"} {
+		execute("INSERT INTO " + table + " VALUES (1)")
+		wantCounts := "map[rows changed in " + want + " outside the handler's transaction:1]"
+		if got := fmt.Sprint(h.collectChanges().counts()); got != wantCounts {
+			t.Errorf("%s: got %s, want %s", table, got, wantCounts)
+		}
+	}
+}
+
 // startEmptyServer starts a server that responds with no body and closes the connection. Closing any httptest.Server
 // also closes the idle connections of http.DefaultTransport, which can fail a parallel test's keep-alive request.
 func startEmptyServer(t *testing.T) *httptest.Server {

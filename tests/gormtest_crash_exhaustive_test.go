@@ -7,6 +7,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"net/http"
 	"regexp"
 	"strconv"
 	"strings"
@@ -19,6 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 func TestCacheHidesNoRequestFromCrashPoints(t *testing.T) {
@@ -270,7 +272,7 @@ func TestCrashPointsFailsIfOnlyTheFirstEventUsesItsHandle(t *testing.T) {
 	})
 }
 
-// The worker starts as the documentation of CrashPoints shows.
+// Existing tests start a worker like this. The crashes then reach only the endpoint.
 func TestCrashPointsAcceptsAnEndpointThatStoresAndStartsAWorker(t *testing.T) {
 	t.Parallel()
 	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
@@ -295,6 +297,45 @@ func TestCrashPointsAcceptsAnEndpointThatStoresAndStartsAWorker(t *testing.T) {
 			gormtest.CrashPoints(t, db, deliver, gormtest.WithTimeout(longTimeout), gormtest.WithExempt("idempotency_keys_inbox"))
 		}).assertLog(t, "tested [1-9][0-9]* crash points")
 	})
+}
+
+// The documentation of CrashPoints says to call an inbox's handler directly, and a test that uses RunOnce is sent there.
+func TestCrashPointsOnTheHandlerOfAnInbox(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		crash := func(deliver func(outside *gorm.DB) gormtest.Deliver) *toolOutcome {
+			dsn := testdb.Of(t).InboxDSN(t)
+			db := openWallets(t, dbOptions{dsn: dsn})
+			outside := openDB(t, dbOptions{dsn: dsn}).WithContext(idempotency.WithoutScope(t.Context()))
+			return runTool(t, func(t testing.TB) {
+				gormtest.CrashPoints(t, db, deliver(outside), gormtest.WithTimeout(longTimeout), gormtest.WithExempt("idempotency_keys_inbox"))
+			})
+		}
+		serve := func(handle func(*gorm.DB, webhook.Event) error) gormtest.Deliver {
+			endpoint := func(db *gorm.DB) http.Handler { return webhook.Handler(db, webhook.GitHub(secret), handle) }
+			return gormtest.Serve(endpoint, func(event int) *http.Request { return gormtest.GitHub(event).Request(secret) })
+		}
+
+		crash(func(*gorm.DB) gormtest.Deliver {
+			return serve(func(tx *gorm.DB, _ webhook.Event) error { return atomicAdd(tx) })
+		}).assertPassed(t)
+		crash(func(outside *gorm.DB) gormtest.Deliver {
+			return serve(func(tx *gorm.DB, _ webhook.Event) error { return errors.Join(writeOrder(outside), atomicAdd(tx)) })
+		}).assertFailure(t, "the write was not rolled back")
+		crash(func(*gorm.DB) gormtest.Deliver { return addAndRunOnce }).assertFailure(t, "for an inbox, see the documentation of CrashPoints")
+	}, testdb.RowLocks)
+}
+
+func addAndRunOnce(ctx context.Context, db *gorm.DB, event int) (any, error) {
+	in, err := inbox.New(db, inbox.Config{})
+	if err != nil {
+		return nil, err
+	}
+	in.Handle("s", func(tx *gorm.DB, _ inbox.Message) error { return atomicAdd(tx) })
+	if err := in.Add(db, inbox.Message{Source: "s", ID: fmt.Sprint(event)}); err != nil {
+		return nil, err
+	}
+	return "accepted", in.RunOnce(ctx)
 }
 
 // The tools compare each column of an updated row. MySQL cannot convert arbitrary bytes to text for that.
