@@ -379,6 +379,14 @@ var responseMutants = []mutant{
 		tests: []string{"TestResponseDuringCommitIsRejected"},
 	},
 	{
+		name:  "in-handler-misses-a-failed-handlers-goroutine",
+		file:  "internal/txscope/route.go",
+		old:   "!= nil || isOrphan || failedScope(ctx)",
+		new:   "!= nil || isOrphan && false || failedScope(ctx)",
+		pkg:   "tests",
+		tests: []string{"TestInHandlerAfterTheHandlerHasFailed"},
+	},
+	{
 		name:  "after-commit-ignores-the-outer-call",
 		file:  "hooks.go",
 		old:   "outer := c.scope.Outer(); outer != nil;",
