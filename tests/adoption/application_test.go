@@ -176,6 +176,7 @@ type application struct {
 	mailer Mailer
 	charge func(key string) error
 	outbox *inbox.Inbox
+	cache  *Cache
 
 	mutexes [2]mutex
 

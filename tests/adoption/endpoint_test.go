@@ -15,6 +15,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
@@ -95,6 +96,38 @@ func TestEndpointSendsItsStoredResponse(t *testing.T) {
 		expect("", "eve", http.StatusBadRequest, `"status":400`)
 		if stock, orders := d.number(balance), d.number(customers); stock != 5 || orders != 1 {
 			t.Errorf("got stock %d and %d orders, want 5 and 1", stock, orders)
+		}
+	})
+}
+
+func TestPayloadsOfFormsAndURLs(t *testing.T) {
+	t.Parallel()
+	form := func(body string) []byte {
+		request := newOrder("", body)
+		request.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+		return formPayload(request)
+	}
+	api := func(path string) []byte {
+		return payloadWithURL(httptest.NewRequest(http.MethodPost, path, nil), []byte("{}"))
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := idempotency.Wrap(newApplication(t, newDatabase(t), sql.LevelDefault).gormDB)
+		for _, delivery := range []struct {
+			id      string
+			payload []byte
+			want    error
+		}{
+			{id: "form", payload: form("trade=7&amount=5&time=1&sign=a")},
+			{id: "form", payload: form("trade=7&amount=5&time=2&sign=b")},
+			{id: "form", payload: form("trade=7&amount=6&time=3&sign=c"), want: idempotency.ErrDigestMismatch},
+			{id: "api", payload: api("/orders/7/refund")},
+			{id: "api", payload: api("/orders/7/refund")},
+			{id: "api", payload: api("/orders/8/refund"), want: idempotency.ErrDigestMismatch},
+		} {
+			_, err := db.Idempotent("shop", delivery.id, delivery.payload, func(*gorm.DB) error { return nil })
+			if !errors.Is(err, delivery.want) {
+				t.Errorf("%q: got error %v, want %v", delivery.payload, err, delivery.want)
+			}
 		}
 	})
 }

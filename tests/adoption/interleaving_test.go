@@ -40,7 +40,8 @@ type program struct {
 	deliver   func(r *request, handler func(*gorm.DB) error) error
 	isolation sql.IsolationLevel
 
-	// afterwards runs unwrapped, once both requests have ended.
+	// beforehand runs unwrapped before the requests, and afterwards once both have ended.
+	beforehand store
 	afterwards store
 
 	// pairings defaults to twoHandlers and handlerAndUnwrapped.
@@ -272,6 +273,10 @@ func (tr *trial) outcomes(pairing pairing) iter.Seq2[interleaving, outcome] {
 
 func (tr *trial) run(order interleaving) (got outcome) {
 	tr.reset(tr.scenario.seed...)
+	tr.app.cache = newCache()
+	if beforehand := tr.program.beforehand; beforehand != nil {
+		requireNoError(tr.t, beforehand(tr.app.gormDB, tr.newRequest(tr.t.Context(), 0, false)))
+	}
 	ctx, cancel := context.WithCancel(tr.t.Context())
 	defer cancel()
 	leader := tr.newRequest(ctx, order.leader, order.wrapped[order.leader])

@@ -42,6 +42,14 @@ func serveOrder(w http.ResponseWriter, r *http.Request, gormDB *gorm.DB, shop *S
 	_, _ = w.Write(result.Body)
 }
 
+func formPayload(r *http.Request) []byte {
+	return []byte(r.FormValue("trade") + " " + r.FormValue("amount"))
+}
+
+func payloadWithURL(r *http.Request, body []byte) []byte {
+	return append([]byte(r.URL.RequestURI()+"\n"), body...)
+}
+
 func credit(tx *gorm.DB, id uint, amount int64) error {
 	return tx.Model(&Wallet{}).Where("id = ?", id).Update("balance", gorm.Expr("balance + ?", amount)).Error
 }
@@ -101,6 +109,33 @@ func sendReceipt(ctx context.Context, mailer Mailer, orderID string) error {
 			log.Printf("receipt of order %q: %v", orderID, err)
 		}
 	})
+}
+
+type WalletStore struct {
+	db    *gorm.DB
+	cache *Cache // your existing cache
+}
+
+func (s *WalletStore) Get(id uint) (Wallet, error) {
+	if idempotency.InHandler(context.Background()) {
+		return s.load(id) // Neither read nor fill the cache.
+	}
+	return s.cache.GetOrLoad(id, s.load)
+}
+
+func (s *WalletStore) load(id uint) (wallet Wallet, err error) {
+	err = s.db.Take(&wallet, "id = ?", id).Error
+	return wallet, err
+}
+
+func (s *WalletStore) Credit(id uint, amount int64) error {
+	err := s.db.Transaction(func(tx *gorm.DB) error {
+		return credit(tx, id, amount) // your writes
+	})
+	if err != nil {
+		return err
+	}
+	return idempotency.OnCommit(context.Background(), func(context.Context) { s.cache.Delete(id) })
 }
 
 // replay is what the handler returns after it has found a finished request in your table.

@@ -8,8 +8,6 @@ import (
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/clause"
-
-	"github.com/gorm-idempotency/idempotency"
 )
 
 // This file has existing code without a remedy. Unless a function says otherwise, it uses wallet 1, and amounts of 10.
@@ -234,23 +232,4 @@ func exportAfterCursor(db *gorm.DB, r *request) error {
 		err = errors.Join(err, r.mailer.Send(r.ctx, ""), db.Model(&Wallet{ID: 2}).Update("balance", entry.ID).Error)
 	}
 	return err
-}
-
-// cache returns a handle for the cached balance of wallet 1, which is the balance of wallet 2. No transaction covers it.
-func (r *request) cache() *gorm.DB {
-	return r.gormDB.WithContext(idempotency.WithoutScope(r.ctx)).Model(&Wallet{ID: 2})
-}
-
-func fillCache(db *gorm.DB, r *request) error {
-	return r.withMutex(&r.mutexes[0], func() error {
-		var wallet Wallet
-		if err := db.Take(&wallet, 1).Error; err != nil {
-			return err
-		}
-		return r.cache().Update("balance", wallet.Balance).Error
-	})
-}
-
-func clearCache(_ *gorm.DB, r *request) error {
-	return r.withMutex(&r.mutexes[0], func() error { return r.cache().Update("balance", 0).Error })
 }
