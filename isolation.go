@@ -74,8 +74,10 @@ func (c *call) mayLowerIsolation() bool {
 }
 
 // isolationAdvice ends the two warnings below. A pool gets at most one of them.
-const isolationAdvice = "set Config.Isolation to idempotency.ConnectionIsolation to keep the connection's level, and retry its conflicts, " +
-	"or to sql.LevelReadCommitted to silence this warning if your handlers are safe"
+const isolationAdvice = "set Config.Isolation to sql.LevelReadCommitted to silence this warning if your handlers are safe, " +
+	"or to idempotency.ConnectionIsolation to keep the connection's level, and retry its conflicts; " +
+	"at REPEATABLE READ, a row lock no longer protects later reads once any code of the handler has read a row: " +
+	"see docs/reference/transactions.md#isolation-level"
 
 // warnOfLostUpdates logs that a handler ran without the protection of the connection's own level. It is called after the
 // transaction has ended, because a logger may use the database.
@@ -111,7 +113,6 @@ func (c *call) warnOfLockingRead(ctx context.Context) {
 	}
 	logline.Warnf(WithoutScope(ctx), c.db.Logger, "idempotency: the handler of %v made a locking read at READ COMMITTED, "+
 		"but the connection's isolation level is %s; "+
-		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; "+isolationAdvice+
-		"; at REPEATABLE READ, take a row lock before any other read, or the reads after it can return old rows",
+		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; "+isolationAdvice,
 		c.scope.Key.Key, level)
 }

@@ -4,13 +4,17 @@ package adoption
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"sync"
+	"testing"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // This file has the scenarios of a store that caches wallet 1, and takes no context.
@@ -225,4 +229,35 @@ var (
 // onlyWriterWrapped lets the handler write, while the unwrapped request reads.
 func onlyWriterWrapped(add crediter) func(*request) error {
 	return inHandlersOnly(add, plain(fillCache))
+}
+
+// The guide's race test for a cache has a read as its second function.
+func TestOverlapFindsAnEntryThatIsDeletedTooEarly(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, test := range map[string]struct {
+			credit     crediter
+			wantCached int64
+		}{
+			"with OnCommit":    {credit: printedCredit, wantCached: 10},
+			"without OnCommit": {credit: creditAndDelete, wantCached: 0},
+		} {
+			d := newDatabase(t)
+			d.reset()
+			r := &request{application: newApplication(t, d, sql.LevelDefault)}
+			r.cache = newCache()
+			first, second := gormtest.Overlap(t, r.gormDB,
+				func(ctx context.Context) error {
+					_, err := idempotency.Do(r.gormDB.WithContext(ctx), "shop", "e", nil, func(*gorm.DB) error { return test.credit(r) })
+					return err
+				},
+				func(context.Context) error { return fillCache(r.gormDB, r) },
+			)
+			wallet, err := printedGet(r)
+			requireNoError(t, errors.Join(first, second, err))
+			if wallet.Balance != test.wantCached || d.number(balance) != 10 {
+				t.Errorf("%s: got the cached balance %d and the stored one %d, want %d and 10", name, wallet.Balance, d.number(balance), test.wantCached)
+			}
+		}
+	}, testdb.RowLocks)
 }

@@ -102,7 +102,7 @@ func addEntry(gormDB *gorm.DB, walletID uint, amount int64) error {
 	})
 }
 
-// sendReceipt sends after the commit if ctx is the handler's, tx.Statement.Context. Outside a handler, it sends immediately.
+// sendReceipt sends after the commit of the handler that calls it. Outside a handler, it sends immediately.
 func sendReceipt(ctx context.Context, mailer Mailer, orderID string) error {
 	return idempotency.OnCommit(ctx, func(ctx context.Context) {
 		if err := mailer.Send(ctx, orderID); err != nil { // or submit a job
