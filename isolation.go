@@ -7,12 +7,8 @@ import (
 	"math"
 	"strings"
 
-	"gorm.io/gorm"
-
 	"github.com/gorm-idempotency/idempotency/internal/logline"
-	"github.com/gorm-idempotency/idempotency/internal/snapshot"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // ConnectionIsolation is a value for Config.Isolation and [WithTxOptions]. It runs deliveries at the connection's own
@@ -28,35 +24,23 @@ func validateIsolation(field string, level sql.IsolationLevel) error {
 }
 
 // chosenIsolation returns the level that the application asked for, or sql.LevelDefault.
-func (r *request) chosenIsolation() sql.IsolationLevel {
-	if options := r.options.txOptions; options != nil && options.Isolation != sql.LevelDefault {
+func (c *call) chosenIsolation() sql.IsolationLevel {
+	if options := c.options.txOptions; options != nil && options.Isolation != sql.LevelDefault {
 		return options.Isolation
 	}
-	return r.plugin.config.Isolation
+	return c.plugin.config.Isolation
 }
 
 // isolation returns the level that a standalone call passes to the driver. The default is READ COMMITTED, because a
 // snapshot from before another delivery's commit cannot see its response.
-func (r *request) isolation() sql.IsolationLevel {
-	switch level := r.chosenIsolation(); level {
+func (c *call) isolation() sql.IsolationLevel {
+	switch level := c.chosenIsolation(); level {
 	case sql.LevelDefault:
 		return sql.LevelReadCommitted
 	case ConnectionIsolation:
 		return sql.LevelDefault
 	default:
 		return level
-	}
-}
-
-//nolint:gochecknoinits // See snapshot.TakenByFirstRead.
-func init() {
-	snapshot.TakenByFirstRead = func(db *gorm.DB, opts any) bool {
-		p, keys, err := storeOf(db)
-		r := request{plugin: p}
-		if err != nil || r.options.apply(opts.([]Option)) != nil {
-			return false
-		}
-		return keys.FirstReadTakesSnapshot(r.isolation()) && txscope.IsStandalone(db)
 	}
 }
 

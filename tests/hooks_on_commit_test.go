@@ -194,7 +194,7 @@ func TestPanicInOnCommitNamesItsEventAndLine(t *testing.T) {
 			return idempotency.OnCommit(tx.Statement.Context, func(context.Context) {
 				_, file, number, _ := runtime.Caller(0)
 				line = fmt.Sprintf("%s:%d", file, number+2)
-				regexp.MustCompile("(" + secret) // The panic begins in the standard library, and its value has the argument.
+				regexp.MustCompile(fmt.Sprint("(", secret)) // The panic begins in the standard library, and its value has the argument.
 			})
 		}
 		requireNoError(t, viaDo(db, "stored", noopHandler))

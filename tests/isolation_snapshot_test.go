@@ -180,10 +180,59 @@ func TestRowLockIsEnoughAfterABatchHasLostKeys(t *testing.T) {
 			if want := len(events) - lostKeys; len(fresh) != want {
 				t.Errorf("got %d new events, want %d", len(fresh), want)
 			}
-			return ledger.Handle(tx)
+			// The batch has locked no gap between its keys.
+			unrelated := other.WithContext(idempotency.WithoutScope(t.Context()))
+			return errors.Join(ledger.Handle(tx), viaDo(unrelated, "unrelated", writeOrder))
 		})
 		requireNoError(t, err)
 		ledger.RequireCurrentReads()
+	}, testdb.MySQL)
+}
+
+// Events can share an earlier ID, as those of one action in Shopify do. The lookup then finds a row, and the handler still runs.
+func TestRowLockIsEnoughAfterASharedEarlierID(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{Isolation: sql.LevelRepeatableRead}})
+		ledger := snapshottest.New(t, db)
+		_, err := idempotency.Do(db, "s", "earlier e", []byte("other"), noopHandler)
+		requireNoError(t, err)
+		requireNoError(t, viaProcess(db, "e", ledger.Handle))
+		ledger.RequireCurrentReads()
+	}, testdb.MySQL)
+}
+
+// failingBegin is a pool that fails to begin its next transaction once err is set.
+type failingBegin struct {
+	*sql.DB
+
+	err error
+}
+
+func (p *failingBegin) GetDBConn() (*sql.DB, error) { return p.DB, nil }
+
+func (p *failingBegin) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
+	if err := p.err; err != nil {
+		p.err = nil
+		return nil, err
+	}
+	return p.DB.BeginTx(ctx, options)
+}
+
+// The lookup's transaction is part of the claim, so its failure must not use up one of the event's attempts.
+func TestFailureBeforeTheLookupOfAnEarlierIDPauses(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		plain, err := openDB(t, dbOptions{}).DB()
+		requireNoError(t, err)
+		pool := &failingBegin{DB: plain}
+		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool), config: idempotency.Config{Isolation: sql.LevelRepeatableRead}})
+
+		pool.err = errors.New("the service that issues passwords is unavailable")
+		err = viaProcess(db, "e", mustNotRun(t))
+		if got := idempotency.Decide(err); got != idempotency.Pause {
+			t.Errorf("got %v for the error %v, want a pause", got, err)
+		}
 	}, testdb.MySQL)
 }
 
@@ -234,12 +283,23 @@ func TestEarlierIDAtEachIsolationLevel(t *testing.T) {
 				requireNoError(t, idempotency.Forget(t.Context(), db, "s", "earlier e"))
 				requireNoError(t, viaProcess(db, "e", mustNotRun(t))) // The event now has its own key.
 
+				// The lookup follows the function of WithBefore, which can take seconds.
+				meanwhile := idempotency.WithBefore(func(ctx context.Context, _ string) error {
+					return viaDo(earlierVersion.WithContext(idempotency.WithoutScope(ctx)), "earlier slow", noopHandler)
+				})
+				requireNoError(t, viaProcess(db, "slow", mustNotRun(t), meanwhile))
+
+				// A different payload under the earlier ID is another event.
+				_, err := idempotency.Do(earlierVersion, "s", "earlier shared", []byte("other"), noopHandler)
+				requireNoError(t, err)
+				requireNoError(t, viaProcess(db, "shared", writeOrder))
+
 				// A call inside a transaction or a handler cannot begin another transaction for the lookup.
 				requireNoError(t, db.Transaction(func(tx *gorm.DB) error { return viaProcess(tx, "joined", writeOrder) }))
 				requireNoError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
 					return viaProcess(db.WithContext(tx.Statement.Context), "nested", writeOrder)
 				}))
-				assertOrderCount(t, db, "e", 3)
+				assertOrderCount(t, db, "e", 4)
 			})
 		}
 	}, testdb.RowLocks)

@@ -2,7 +2,6 @@ package webhook
 
 import (
 	"context"
-	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
@@ -58,12 +57,12 @@ func (d delivery) event() Event {
 // do claims the delivery's key and runs handle, like [idempotency.Do]. If the event is already stored under its earlier
 // ID, do skips handle, copies that response to the new key, and returns it.
 func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
-	lookUpEarlier := d.prepareLookup(db)
+	lookup := &earlierLookup{delivery: d}
 	var handlerErr error
 	var earlier *idempotency.Result
 	result, err := idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) (err error) {
 		defer func() { handlerErr = err }()
-		earlier, err = lookUpEarlier(tx)
+		earlier, err = lookup.find(tx)
 		if err != nil {
 			return err
 		}
@@ -71,7 +70,7 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 			return idempotency.RespondRaw(tx, earlier.Status, earlier.Header, earlier.Body)
 		}
 		return handle(tx)
-	}, d.opts...)
+	}, lookup.callOptions()...)
 
 	// A mismatch can also come from the handler or the earlier ID instead of this key.
 	keyMismatch := errors.Is(err, idempotency.ErrDigestMismatch) && !errors.Is(handlerErr, idempotency.ErrDigestMismatch)
@@ -86,38 +85,61 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 	return result, nil
 }
 
-// earlierLookup returns the response stored under the event's earlier ID, or nil if there is none. tx is the handler's.
-type earlierLookup func(tx *gorm.DB) (*idempotency.Result, error)
-
-// prepareLookup returns the lookup with which the delivery's transaction begins.
-//
-// At MySQL's REPEATABLE READ, a read there would take the transaction's snapshot, and the handler would read old rows even
-// after a row lock. prepareLookup then makes the lookup itself, at READ COMMITTED, which also detects a delivery in flight.
-// Its result still matters only if the event has no key of its own.
-func (d delivery) prepareLookup(db *gorm.DB) earlierLookup {
+// hasEarlierID reports whether the event may have a key under another ID.
+func (d delivery) hasEarlierID() bool {
 	couldBeStored := d.earlierID != "" && len(d.earlierID) <= maxIDBytes
-	if !couldBeStored || d.earlierID == d.id {
-		return func(*gorm.DB) (*idempotency.Result, error) { return nil, nil }
-	}
-	if snapshot.TakenByFirstRead(db, d.opts) {
-		earlier, err := d.findEarlier(db, &sql.TxOptions{Isolation: sql.LevelReadCommitted})
-		return func(*gorm.DB) (*idempotency.Result, error) { return earlier, err }
-	}
-	return func(tx *gorm.DB) (*idempotency.Result, error) { return d.findEarlier(tx, nil) }
+	return couldBeStored && d.earlierID != d.id
 }
 
-// findEarlier returns the response stored under the event's earlier ID, or nil if there is none. txOptions must be nil if db
-// is in a transaction.
-func (d delivery) findEarlier(db *gorm.DB, txOptions *sql.TxOptions) (*idempotency.Result, error) {
-	// The delivery's own values of these two options are not meant for the lookup.
-	opts := append(slices.Clip(d.opts), idempotency.WithBefore(nil), idempotency.WithTxOptions(txOptions))
-	result, err := idempotency.Replay(db, d.source, d.earlierID, d.payload, opts...)
+// earlierLookup looks a delivery up under its earlier ID, normally at the start of its transaction.
+//
+// At MySQL's REPEATABLE READ, a read there would take the transaction's snapshot, and the handler would read old rows even
+// after a row lock. The call then makes the lookup itself, just before its claim.
+type earlierLookup struct {
+	delivery
+
+	// reported is true if the call has made the lookup, and has set result and err.
+	reported bool
+	result   *idempotency.Result
+	err      error
+}
+
+var withLookup = snapshot.WithLookup.(func(id string, report func(*idempotency.Result, error)) idempotency.Option)
+
+// callOptions returns the options for the delivery's call of Do.
+func (l *earlierLookup) callOptions() []idempotency.Option {
+	if !l.hasEarlierID() {
+		return l.opts
+	}
+	return append(slices.Clip(l.opts), withLookup(l.earlierID, func(result *idempotency.Result, err error) {
+		l.reported = true
+		l.result = result
+		l.err = err
+	}))
+}
+
+// replay is idempotency.Replay for the earlier ID.
+func (l *earlierLookup) replay(tx *gorm.DB) (*idempotency.Result, error) {
+	if l.reported {
+		return l.result, l.err
+	}
+	// A call inside a transaction rejects these two options, which the delivery has already applied.
+	opts := append(slices.Clip(l.opts), idempotency.WithBefore(nil), idempotency.WithTxOptions(nil))
+	return idempotency.Replay(tx, l.source, l.earlierID, l.payload, opts...)
+}
+
+// find returns the response stored under the event's earlier ID, or nil if there is none.
+func (l *earlierLookup) find(tx *gorm.DB) (*idempotency.Result, error) {
+	if !l.hasEarlierID() {
+		return nil, nil
+	}
+	result, err := l.replay(tx)
 	switch {
 	case err == nil:
 		return result, nil
 	case errors.Is(err, idempotency.ErrKeyNotFound):
 		return nil, nil
-	case d.earlierIDShared && errors.Is(err, idempotency.ErrDigestMismatch):
+	case l.earlierIDShared && errors.Is(err, idempotency.ErrDigestMismatch):
 		return nil, nil // The key belongs to a different event.
 	case errors.Is(err, idempotency.ErrInFlight):
 		return nil, errEarlierInFlight

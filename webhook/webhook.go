@@ -28,8 +28,8 @@
 //
 // A [Sender] describes a webhook provider: how to verify its requests, and where to find the event ID.
 //
-// The package imports only the public API of package idempotency, internal helpers that format log messages and read a
-// call's isolation level, GORM, the Standard Webhooks library and the standard library.
+// The package imports only the public API of package idempotency, internal helpers that format log messages and look up an
+// earlier ID, GORM, the Standard Webhooks library and the standard library.
 package webhook
 
 import (

@@ -1,14 +1,16 @@
-// Package snapshot tells package webhook when a read ahead of a handler would make that handler read old rows. webhook
-// cannot find that out through the public API, because the isolation level can be in an opaque option.
+// Package snapshot lets package webhook look up an event's earlier ID without taking the handler's snapshot. The public API
+// cannot do that, because only the call knows its isolation level, and when it is about to claim its key.
 //
-// The package imports only GORM.
+// The package imports nothing.
 package snapshot
 
-import "gorm.io/gorm"
-
-// TakenByFirstRead reports whether idempotency.Do would begin a transaction in which the first plain read may take the
-// snapshot for all later ones. opts is the call's []idempotency.Option. It does no I/O, and reports false for invalid
-// arguments.
+// WithLookup returns an option of idempotency.Do. Its type is:
 //
-// The root package assigns this variable, so that package webhook has the function and applications do not.
-var TakenByFirstRead func(db *gorm.DB, opts any) bool
+//	func(id string, report func(*idempotency.Result, error)) idempotency.Option
+//
+// If the call begins a transaction in which the first plain read would take the snapshot for all later ones, it looks id up just
+// before its claim. Just before the handler, it passes report what idempotency.Replay would have returned. Otherwise the option
+// does nothing, and the handler can call Replay itself.
+//
+// The root package assigns this variable, so that package webhook has the option and applications do not.
+var WithLookup any

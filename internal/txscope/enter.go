@@ -90,12 +90,6 @@ func (s *Scope) Enter(db *gorm.DB) error {
 	}
 }
 
-// IsStandalone reports whether a call on db would begin a transaction of its own.
-func IsStandalone(db *gorm.DB) bool {
-	kind := placeCall(db).kind
-	return kind == standalone || kind == standaloneInherited
-}
-
 // placeCall decides where a call on db runs. It acquires nothing.
 func placeCall(db *gorm.DB) placement {
 	ctx := db.Statement.Context

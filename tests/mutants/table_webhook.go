@@ -101,7 +101,7 @@ var webhookMutants = []mutant{
 	{
 		name:  "mismatch-of-an-earlier-key-is-ignored",
 		file:  "webhook/delivery.go",
-		old:   "d.earlierIDShared && errors.Is",
+		old:   "l.earlierIDShared && errors.Is",
 		new:   "errors.Is",
 		pkg:   "tests/webhook",
 		tests: []string{"TestKeysOfEarlierVersionAreReplayed"},
@@ -109,8 +109,8 @@ var webhookMutants = []mutant{
 	{
 		name:      "earlier-id-takes-the-snapshot",
 		file:      "webhook/delivery.go",
-		old:       "if snapshot.TakenByFirstRead(db, d.opts) {",
-		new:       "if snapshot.TakenByFirstRead(db, d.opts) && false {",
+		old:       "if l.reported {",
+		new:       "if false {",
 		pkg:       "tests",
 		tests:     []string{"TestRowLockIsEnoughAtRepeatableRead"},
 		databases: "mysql",

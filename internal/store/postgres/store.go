@@ -153,9 +153,6 @@ func (*Store) HasRowLocks() bool { return true }
 // PreventsLostUpdates implements store.Store. A claim would need another statement to find out, so only Health does.
 func (*Store) PreventsLostUpdates(gorm.ConnPool) bool { return false }
 
-// FirstReadTakesSnapshot implements store.Store. Any statement takes the snapshot, including the claim.
-func (*Store) FirstReadTakesSnapshot(sql.IsolationLevel) bool { return false }
-
 // Dialect implements store.Dialect for PostgreSQL.
 type Dialect struct{}
 
