@@ -202,33 +202,47 @@ func TestRowLockIsEnoughAfterASharedEarlierID(t *testing.T) {
 	}, testdb.MySQL)
 }
 
-// failingBegin is a pool that fails to begin its next transaction once err is set.
-type failingBegin struct {
+// levellessPool cannot set an isolation level, like an old wrapper of a driver. Its next query fails if queryErr is set.
+type levellessPool struct {
 	*sql.DB
 
-	err error
+	queryErr error
 }
 
-func (p *failingBegin) GetDBConn() (*sql.DB, error) { return p.DB, nil }
+func (p *levellessPool) GetDBConn() (*sql.DB, error) { return p.DB, nil }
 
-func (p *failingBegin) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
-	if err := p.err; err != nil {
-		p.err = nil
-		return nil, err
+func (p *levellessPool) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
+	if options != nil && options.Isolation != sql.LevelDefault {
+		return nil, errors.New("sql: driver does not support non-default isolation level")
 	}
 	return p.DB.BeginTx(ctx, options)
 }
 
-// The lookup's transaction is part of the claim, so its failure must not use up one of the event's attempts.
-func TestFailureBeforeTheLookupOfAnEarlierIDPauses(t *testing.T) {
+func (p *levellessPool) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
+	if err := p.queryErr; err != nil {
+		p.queryErr = nil
+		return nil, err
+	}
+	return p.DB.QueryContext(ctx, query, args...) //nolint:sqlclosecheck // The caller closes them.
+}
+
+func TestEarlierIDOnADriverWithoutIsolationLevels(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		plain, err := openDB(t, dbOptions{}).DB()
 		requireNoError(t, err)
-		pool := &failingBegin{DB: plain}
-		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool), config: idempotency.Config{Isolation: sql.LevelRepeatableRead}})
+		pool := &levellessPool{DB: plain}
+		config := idempotency.Config{Isolation: idempotency.ConnectionIsolation}
+		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool), config: config})
+		ledger := snapshottest.New(t, db)
 
-		pool.err = errors.New("the service that issues passwords is unavailable")
+		requireNoError(t, viaDo(db, "earlier stored", noopHandler))
+		requireNoError(t, viaProcess(db, "stored", mustNotRun(t)))
+		requireNoError(t, viaProcess(db, "new", ledger.Handle))
+		ledger.RequireCurrentReads()
+
+		// The lookup is part of the claim, so its failure must not use up one of the event's attempts.
+		pool.queryErr = errors.New("the service that issues passwords is unavailable")
 		err = viaProcess(db, "e", mustNotRun(t))
 		if got := idempotency.Decide(err); got != idempotency.Pause {
 			t.Errorf("got %v for the error %v, want a pause", got, err)
@@ -278,7 +292,11 @@ func TestEarlierIDAtEachIsolationLevel(t *testing.T) {
 					assertError(t, viaProcess(outside, "e", mustNotRun(t)), idempotency.ErrInFlight)
 					return writeOrder(tx)
 				}))
-				requireNoError(t, viaProcess(db, "e", mustNotRun(t)))
+				result, err := webhook.Process(db, senderWithEarlierID, webhook.Event{Header: http.Header{"Idempotency-Key": {"e"}}}, mustNotRun(t))
+				requireNoError(t, err)
+				if !result.Replayed || result.Provisional {
+					t.Errorf("got %+v, want a replay that is not provisional", result)
+				}
 
 				requireNoError(t, idempotency.Forget(t.Context(), db, "s", "earlier e"))
 				requireNoError(t, viaProcess(db, "e", mustNotRun(t))) // The event now has its own key.
@@ -290,7 +308,7 @@ func TestEarlierIDAtEachIsolationLevel(t *testing.T) {
 				requireNoError(t, viaProcess(db, "slow", mustNotRun(t), meanwhile))
 
 				// A different payload under the earlier ID is another event.
-				_, err := idempotency.Do(earlierVersion, "s", "earlier shared", []byte("other"), noopHandler)
+				_, err = idempotency.Do(earlierVersion, "s", "earlier shared", []byte("other"), noopHandler)
 				requireNoError(t, err)
 				requireNoError(t, viaProcess(db, "shared", writeOrder))
 

@@ -80,6 +80,7 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 	case err != nil:
 		return nil, err
 	case earlier != nil && !result.Replayed:
+		earlier.Provisional = result.Provisional // The lookup may have joined the delivery's own transaction.
 		return earlier, nil
 	}
 	return result, nil

@@ -64,8 +64,8 @@ type Sender struct {
 	// still deduplicate their events. Stop the old processes before the new ones take traffic: they cannot find the new
 	// keys, and would reprocess those events.
 	//
-	// Events with different payloads may share an earlier ID. EarlierID adds a lookup to each new event, so set it to
-	// nil once its keys have expired.
+	// Events with different payloads may share an earlier ID. EarlierID adds a lookup to at least each new event, so
+	// set it to nil once its keys have expired.
 	//
 	// [GitHub], [Shopify] and [Slack] set it, for the keys of version 0.2.0 and earlier. If you have none, set it to nil.
 	// Keep it if you have imported GitHub's or Slack's own IDs as keys. Also keep it if a proxy may have dropped the header

@@ -9,7 +9,7 @@ package snapshot
 //	func(id string, report func(*idempotency.Result, error)) idempotency.Option
 //
 // If the call begins a transaction in which the first plain read would take the snapshot for all later ones, it looks id up just
-// before its claim. Just before the handler, it passes report what idempotency.Replay would have returned. Otherwise the option
+// before its claim. Just before the handler, it passes the result to report, in the form of idempotency.Replay. Otherwise the option
 // does nothing, and the handler can call Replay itself.
 //
 // The root package assigns this variable, so that package webhook has the option and applications do not.
