@@ -10,6 +10,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"testing"
 
@@ -103,9 +104,11 @@ func TestEndpointSendsItsStoredResponse(t *testing.T) {
 func TestPayloadsOfFormsAndURLs(t *testing.T) {
 	t.Parallel()
 	form := func(body string) []byte {
-		request := newOrder("", body)
-		request.Header.Set("Content-Type", "application/x-www-form-urlencoded")
-		return formPayload(request)
+		values, err := url.ParseQuery(body)
+		if err != nil {
+			t.Error(err)
+		}
+		return formPayload(values)
 	}
 	api := func(path string) []byte {
 		return payloadWithURL(httptest.NewRequest(http.MethodPost, path, nil), []byte("{}"))

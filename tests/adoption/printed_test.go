@@ -8,6 +8,7 @@ import (
 	"log"
 	"maps"
 	"net/http"
+	"net/url"
 	"sync"
 
 	"gorm.io/gorm"
@@ -42,8 +43,8 @@ func serveOrder(w http.ResponseWriter, r *http.Request, gormDB *gorm.DB, shop *S
 	_, _ = w.Write(result.Body)
 }
 
-func formPayload(r *http.Request) []byte {
-	return []byte(r.FormValue("trade") + " " + r.FormValue("amount"))
+func formPayload(form url.Values) []byte {
+	return []byte(form.Get("trade") + " " + form.Get("amount"))
 }
 
 func payloadWithURL(r *http.Request, body []byte) []byte {
