@@ -223,7 +223,7 @@ func (p *levellessPool) QueryContext(ctx context.Context, query string, args ...
 		p.queryErr = nil
 		return nil, err
 	}
-	return p.DB.QueryContext(ctx, query, args...) //nolint:sqlclosecheck // The caller closes them.
+	return p.DB.QueryContext(ctx, query, args...)
 }
 
 func TestEarlierIDOnADriverWithoutIsolationLevels(t *testing.T) {
