@@ -83,6 +83,13 @@ func TestJournalLogsEveryChange(t *testing.T) {
 func TestJournalWatchesChunksOnce(t *testing.T) {
 	t.Parallel()
 	db := openShop(t)
+	var isSuperuser bool
+	if err := db.Raw("SELECT rolsuper FROM pg_roles WHERE rolname = current_user").Scan(&isSuperuser).Error; err != nil {
+		t.Fatal(err)
+	}
+	if !isSuperuser {
+		t.Skip("only a superuser can create an event trigger: unset IDEMPOTENCY_TEST_DSN")
+	}
 	execute := func(statement string) {
 		t.Helper()
 		if err := db.Exec(statement).Error; err != nil {

@@ -193,7 +193,7 @@ func FuzzJSONDigest(f *testing.F) {
 	})
 }
 
-// A gateway signs each attempt of a form anew. JSONDigest cannot ignore those fields, and the error must not suggest that it can.
+// The time and the signature of a form change in each delivery. JSONDigest cannot ignore those fields, and the error must say so.
 func TestFormWithChangingFields(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -180,7 +180,7 @@ func TestRowLockIsEnoughAfterABatchHasLostKeys(t *testing.T) {
 			if want := len(events) - lostKeys; len(fresh) != want {
 				t.Errorf("got %d new events, want %d", len(fresh), want)
 			}
-			// The batch has locked no gap between its keys.
+			// A locking read of the absent keys would block this event until the batch ends.
 			unrelated := other.WithContext(idempotency.WithoutScope(t.Context()))
 			return errors.Join(ledger.Handle(tx), viaDo(unrelated, "unrelated", writeOrder))
 		})
@@ -202,23 +202,23 @@ func TestRowLockIsEnoughAfterASharedEarlierID(t *testing.T) {
 	}, testdb.MySQL)
 }
 
-// levellessPool cannot set an isolation level, like an old wrapper of a driver. Its next query fails if queryErr is set.
-type levellessPool struct {
+// poolWithoutLevels cannot set an isolation level, like an old wrapper of a driver. Its next query fails if queryErr is set.
+type poolWithoutLevels struct {
 	*sql.DB
 
 	queryErr error
 }
 
-func (p *levellessPool) GetDBConn() (*sql.DB, error) { return p.DB, nil }
+func (p *poolWithoutLevels) GetDBConn() (*sql.DB, error) { return p.DB, nil }
 
-func (p *levellessPool) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
+func (p *poolWithoutLevels) BeginTx(ctx context.Context, options *sql.TxOptions) (*sql.Tx, error) {
 	if options != nil && options.Isolation != sql.LevelDefault {
 		return nil, errors.New("sql: driver does not support non-default isolation level")
 	}
 	return p.DB.BeginTx(ctx, options)
 }
 
-func (p *levellessPool) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
+func (p *poolWithoutLevels) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
 	if err := p.queryErr; err != nil {
 		p.queryErr = nil
 		return nil, err
@@ -231,7 +231,7 @@ func TestEarlierIDOnADriverWithoutIsolationLevels(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		plain, err := openDB(t, dbOptions{}).DB()
 		requireNoError(t, err)
-		pool := &levellessPool{DB: plain}
+		pool := &poolWithoutLevels{DB: plain}
 		config := idempotency.Config{Isolation: idempotency.ConnectionIsolation}
 		db := openDB(t, dbOptions{dialector: testdb.Of(t).PoolDialector(pool), config: config})
 		ledger := snapshottest.New(t, db)
