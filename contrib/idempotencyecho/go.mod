@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyecho
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20270103022300-ef5b447d936c
+	github.com/gorm-idempotency/idempotency v0.0.0-20270103041123-b25b7fbb13e5
 	github.com/labstack/echo/v5 v5.4.7
 	gorm.io/gorm v1.26.1
 )
