@@ -36,6 +36,7 @@ func Lookup(ctx context.Context, db *gorm.DB, source, id string) (*IdempotencyKe
 		return err
 	})
 	if err != nil {
+		txscope.RecordFailedCall(db.WithContext(ctx))
 		return nil, store.WithContextError(ctx, err)
 	}
 	if found == nil {

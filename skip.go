@@ -120,17 +120,17 @@ func reportInnerError(db *gorm.DB, err error) {
 	inner.returned = append(inner.returned, err)
 }
 
-// reviewSkip turns a handler's ErrSkip into a failure, if acknowledging the delivery would hide a failure or lose
-// other events. It returns any other error unchanged.
-func (c *call) reviewSkip(err error) error {
+// overruleSkip returns the failure that replaces a handler's ErrSkip, if acknowledging the delivery would hide a failure or
+// lose other events. Otherwise it returns nil.
+func (c *call) overruleSkip(err error) error {
 	if !errors.Is(err, ErrSkip) {
-		return err
+		return nil
 	}
 	if failures := failuresBesideSkip(err); len(failures) > 0 {
 		return &unskippedError{error: err, failures: failures}
 	}
 	if !c.inner.skipped.Load() {
-		return err
+		return nil
 	}
 	if c.inner.executed.Load() {
 		return fmt.Errorf("%w: %w", errSkipDiscardsEvents, &unskippedError{error: err})
@@ -139,20 +139,12 @@ func (c *call) reviewSkip(err error) error {
 		return &unskippedError{error: err, failures: hidden}
 	}
 	c.warnOfInnerSkip()
-	return err
+	return nil
 }
 
 // AcknowledgeInnerSkip implements txscope.Owner.
 func (c *call) AcknowledgeInnerSkip(skip error) bool {
-	// After an inner call has succeeded, the skip may have rolled back its savepoint, or ended a loop. reviewSkip rejects that.
-	if !c.inner.skipped.Load() || c.inner.executed.Load() {
-		return false
-	}
-	if hidesFailure := len(c.inner.failuresIn(skip)) > 0; hidesFailure {
-		return false
-	}
-	c.warnOfInnerSkip()
-	return true
+	return c.inner.skipped.Load() && c.Overrule(skip) == nil
 }
 
 func (c *call) warnOfInnerSkip() {

@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
-	"fmt"
 
 	"gorm.io/gorm"
 
@@ -83,9 +82,7 @@ func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
 // It rejects statements for GORM's prepared statement cache, which would hand them to callers outside the transaction.
 func (c *conn) Prepare(query string) (driver.Stmt, error) {
 	if gormconn.CachesStatement() {
-		err := errors.New("idempotency: " + gormconn.ReasonBypassesTx)
-		c.subtx.t.markRollbackOnly("a statement was rejected", err)
-		return nil, err
+		return nil, c.subtx.reject(gormconn.ReasonBypassesTx)
 	}
 	if sqltext.IsCopy(query) {
 		return &copyIn{stmt: stmt{conn: c, query: query}}, nil
@@ -215,9 +212,7 @@ func (c *conn) run(ctx context.Context, query string, send func(sub *Subtx, mode
 func (s *Subtx) checkAllowed(query string, mode access) error {
 	t := s.t
 	if keyword, found := t.Dialect.TxControl(query); found {
-		err := fmt.Errorf("idempotency: %s is not allowed inside a handler; the plugin begins and ends the transaction", keyword)
-		t.markRollbackOnly("a statement was rejected", err)
-		return err
+		return s.reject(keyword + " is not allowed inside a handler; the plugin begins and ends the transaction")
 	}
 	if s.readOnly && !t.Dialect.Syntax().IsRead(query) {
 		return errors.New("idempotency: cannot write in a read-only transaction")

@@ -55,7 +55,7 @@ func (c *conn) beginNested(ctx context.Context, sub *Subtx, opts driver.TxOption
 		t.markRollbackOnly("an error before this call already ended it", nil)
 		return nil, t.RollbackCause()
 	}
-	if err := t.checkIsolation(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
+	if err := c.subtx.checkIsolation(ctx, sql.IsolationLevel(opts.Isolation)); err != nil {
 		return nil, err
 	}
 
@@ -68,8 +68,9 @@ func (c *conn) beginNested(ctx context.Context, sub *Subtx, opts driver.TxOption
 	return nestedTx{conn: c}, nil
 }
 
-// checkIsolation rejects a nested transaction that asks for a different isolation level than t has.
-func (t *Transaction) checkIsolation(ctx context.Context, requested sql.IsolationLevel) error {
+// checkIsolation rejects a transaction nested in s that asks for a different isolation level than s has.
+func (s *Subtx) checkIsolation(ctx context.Context, requested sql.IsolationLevel) error {
+	t := s.t
 	if requested == sql.LevelDefault || t.Dialect.IsolationQuery() == "" {
 		return nil
 	}
@@ -82,10 +83,8 @@ func (t *Transaction) checkIsolation(ctx context.Context, requested sql.Isolatio
 	if strings.EqualFold(actual, requested.String()) {
 		return nil
 	}
-	err := fmt.Errorf("idempotency: a nested transaction must use the handler's isolation level, %s, but requested %v; "+
-		"set Config.Isolation or use WithTxOptions", actual, requested)
-	t.markRollbackOnly("a nested transaction was rejected", err)
-	return err
+	return s.reject(fmt.Sprintf("a nested transaction must use the handler's isolation level, %s, but requested %v; "+
+		"set Config.Isolation or use WithTxOptions", actual, requested))
 }
 
 // nestedTx is the driver.Tx of a nested handler, or of a transaction that the application begins inside a handler.
@@ -132,10 +131,18 @@ func (tx nestedTx) end(commitOrRollback func(*Subtx) error) error {
 // or roll it back makes the transaction rollback-only.
 type handlerTx struct{ subtx *Subtx }
 
-// Commit implements driver.Tx.
-func (tx handlerTx) Commit() error { return tx.end() }
+const reasonEndedByHandler = "the handler called Commit or Rollback on its own transaction; return nil or an error instead"
 
-// Rollback implements driver.Tx.
+// Commit implements driver.Tx.
+func (tx handlerTx) Commit() error {
+	err := tx.end()
+	if err != nil {
+		tx.subtx.reportRejection("", reasonEndedByHandler)
+	}
+	return err
+}
+
+// Rollback implements driver.Tx. It is no rejection, because the handler's writes do roll back.
 func (tx handlerTx) Rollback() error { return tx.end() }
 
 func (tx handlerTx) end() error {
@@ -145,6 +152,6 @@ func (tx handlerTx) end() error {
 	if tx.subtx.tx == nil {
 		return nil // Subtx.Close has been called, so the handler has returned.
 	}
-	t.markRollbackOnly("the handler called Commit or Rollback on its own transaction; return nil or an error instead", nil)
+	t.markRollbackOnly(reasonEndedByHandler, nil)
 	return t.RollbackCause()
 }

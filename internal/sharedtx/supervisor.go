@@ -19,6 +19,9 @@ type Supervisor interface {
 	// CallerEnded reports whether the context of the handler's caller has ended.
 	CallerEnded() bool
 
+	// StatementRejected is called if a statement of the handler must not run. The transaction is then rollback-only.
+	StatementRejected(table, reason string)
+
 	// RejectLateWrite returns the error for a write that arrives after the handler's work was rolled back.
 	RejectLateWrite(query string) error
 
@@ -78,6 +81,21 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 			supervisor.StatementDone(ctx, statement, err)
 		}
 	}
+}
+
+// reportRejection calls Supervisor.StatementRejected. table may be empty.
+func (s *Subtx) reportRejection(table, reason string) {
+	if supervisor, ok := s.Owner.(Supervisor); ok {
+		supervisor.StatementRejected(table, reason)
+	}
+}
+
+// reject makes the transaction rollback-only because a statement of s must not run, and returns that statement's error.
+func (s *Subtx) reject(reason string) error {
+	err := errors.New("idempotency: " + reason)
+	s.t.markRollbackOnly("a statement was rejected", err)
+	s.reportRejection("", reason)
+	return err
 }
 
 // reportExpiry is called when s is rolled back. It calls Supervisor.WriteExpired if s has written and its context has

@@ -3,6 +3,7 @@ package sharedtx
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -58,7 +59,11 @@ func (t *Transaction) acquireWriteAccess(ctx context.Context, sub *Subtx, query 
 	tx := sub.logicalTx()
 	if len(t.writers) > 0 {
 		w := &waiter{tx: tx, current: Current(), goroutine: goroutine.ID(), ready: make(chan struct{}, 1)}
-		if err := t.wait(ctx, w); err != nil {
+		err := t.wait(ctx, w)
+		if timeout := new(waitTimeoutError); errors.As(err, timeout) {
+			sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
+		}
+		if err != nil {
 			return err
 		}
 	}
@@ -171,12 +176,14 @@ type waitTimeoutError struct {
 	table string
 }
 
-func (e waitTimeoutError) Error() string {
+func (e waitTimeoutError) Error() string { return "idempotency: " + e.reason() }
+
+func (e waitTimeoutError) reason() string {
 	table := "a table"
 	if e.table != "" {
 		table = e.table
 	}
-	return fmt.Sprintf("idempotency: a write timed out after %v waiting for another goroutine's open transaction in the same handler, "+
+	return fmt.Sprintf("a write timed out after %v waiting for another goroutine's open transaction in the same handler, "+
 		"which has written to or locked %s; if that transaction is waiting for this write, "+
 		"use its tx for the write, or start this goroutine inside it", internalTimeout, table)
 }

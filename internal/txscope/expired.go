@@ -15,6 +15,9 @@ import (
 
 // A write that fails because its own context has ended is a transient failure too: a redelivery gets a new context.
 // database/sql rejects such a write before it has SQL or reaches the transaction, so its call site identifies it.
+//
+// A read that exceeds its own deadline counts like one that the server has timed out. The handler may commit without its
+// result, but must not conclude that the event is not worth a retry.
 
 // WriteExpired implements sharedtx.Supervisor. A cancellation counts only if the caller's context has ended too.
 // Otherwise the handler cancelled the write itself, and would do so in every delivery.
@@ -34,29 +37,69 @@ func (s *Scope) CallerEnded() bool {
 	return false
 }
 
-// recordExpiredStatement records a handler's GORM write if it failed and its context has ended. It records a read only
-// if the caller has left, because the response would then be built on a missing result, and be stored for the retry.
+// recordExpiredStatement records a handler's GORM statement if it failed and its context has ended. A read prevents the
+// commit only if the caller has left, because the response would then be built on a missing result, and be stored for the retry.
 func recordExpiredStatement(db *gorm.DB, op operation) {
-	ctx := db.Statement.Context
-	if db.Error == nil || Idle() || db.DryRun {
+	mayHaveFailed := db.Error != nil || op == opRow // Row keeps its error for Scan.
+	if !mayHaveFailed || Idle() || db.DryRun {
 		return
 	}
+	ctx := db.Statement.Context
 	if ctx == nil || ctx.Err() == nil {
 		return
 	}
-	subtx, _ := findSubtx(db)
-	if subtx == nil {
-		return
-	}
-	s := OwnerOf(innermost(ctx, subtx))
+	s := ownerOfStatement(db)
 	if s == nil {
 		return
 	}
 	beginsTransaction := sqltext.SyntaxOf(db.Name()).IsSavepoint(db.Statement.SQL.String())
 	cancelledByCaller := s.CallerEnded() && errors.Is(db.Error, context.Canceled)
-	if !isRead(db, op) || beginsTransaction || cancelledByCaller {
+	preventsCommit := !isRead(db, op) || beginsTransaction || cancelledByCaller
+	switch {
+	case db.Error != nil && preventsCommit:
 		s.WriteExpired(ctx.Err(), gormconn.Callers())
+	case exceededDeadline(ctx):
+		s.recordTimedOutRead(sharedtx.Statement{Query: db.Statement.SQL.String(), Args: db.Statement.Vars})
 	}
+}
+
+// RecordFailedCall must be called if a call of the library on db has failed. If it comes from a handler, and has exceeded its
+// deadline, it counts like a read that has.
+func RecordFailedCall(db *gorm.DB) {
+	if Idle() || !exceededDeadline(db.Statement.Context) {
+		return
+	}
+	if s := ownerOfStatement(db); s != nil {
+		s.recordTimedOutRead(sharedtx.Statement{})
+	}
+}
+
+// recordTimedOutRead records a read that exceeded its deadline, with this handler and the enclosing ones. Without its SQL, no
+// later statement counts as its retry.
+func (s *Scope) recordTimedOutRead(statement sharedtx.Statement) {
+	for scope := s; scope != nil; scope = scope.Outer() {
+		scope.failed.add(failedStatement{
+			query:    statement.Query,
+			identity: identity(statement, scope.started),
+			err:      context.DeadlineExceeded,
+
+			interruptedRead: true,
+		})
+	}
+}
+
+// exceededDeadline reports whether ctx, which may be nil, has ended at its deadline.
+func exceededDeadline(ctx context.Context) bool {
+	return ctx != nil && errors.Is(ctx.Err(), context.DeadlineExceeded)
+}
+
+// ownerOfStatement returns the handler in whose transaction db's statements run, or nil.
+func ownerOfStatement(db *gorm.DB) *Scope {
+	subtx, _ := findSubtx(db)
+	if subtx == nil {
+		return nil
+	}
+	return OwnerOf(innermost(db.Statement.Context, subtx))
 }
 
 // recordUnsentStatement tells a shared transaction about a statement that database/sql has rejected because its context or its

@@ -11,6 +11,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
@@ -106,8 +107,11 @@ func (s *Scope) UnretriedError() error {
 	return s.failed.find(func(failed failedStatement) bool { return !failed.probe && !failed.interruptedRead })
 }
 
-// TemporaryError is like UnretriedError, but also returns the error of a read that timed out.
+// TemporaryError is like UnretriedError, but also returns the error of a read that timed out, and of a cycle of locks.
 func (s *Scope) TemporaryError() error {
+	if s.Subtx != nil && s.Subtx.Transaction().LockCycleError() != nil {
+		return store.ErrLockCycle
+	}
 	return s.failed.find(func(failed failedStatement) bool { return !failed.probe })
 }
 
