@@ -33,6 +33,9 @@ import (
 // Until then, store is retried after a transient database failure. If it fails, the response is 500, except 200 for
 // [idempotency.ErrSkip], 413 for an [http.MaxBytesError], and 422 for an error from [idempotency.Permanent].
 //
+// Unlike a handler, store runs outside a delivery, so its ErrSkip or Permanent is final even if one of its statements has
+// timed out or failed. Return that statement's error instead.
+//
 // Accept panics where Handler does.
 func Accept(db *gorm.DB, sender Sender, store func(ctx context.Context, event Event) error) http.Handler {
 	if store == nil {

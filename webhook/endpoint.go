@@ -167,7 +167,7 @@ func writeResponse(w http.ResponseWriter, status int, header http.Header, body [
 
 // fail responds to a request that failed or was rejected, and reports it.
 func (e endpoint) fail(w http.ResponseWriter, r *http.Request, event Event, err error) {
-	status := writeProblem(w, err, e.inFlightStatus)
+	status := writeProblem(w, r, err, e.inFlightStatus)
 	e.logFailure(r, event, status, err)
 	switch {
 	case errors.Is(err, errVerifierUnavailable):

@@ -1,6 +1,7 @@
 package webhook
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -85,25 +86,34 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 // within http.Server.ReadTimeout. [Handler] responds 500 if your function returns ErrInvalidKey, ErrDigestMismatch or
 // ErrSignature, because such an error is about a call that the function made, not about the provider's request.
 //
-// Behind [EventID] or [IdempotencyKey], the empty 200 for a skip depends on the handler's own calls of Do:
+// Inside a handler behind [EventID] or [IdempotencyKey], pass the request that the handler has received. The 409 for
+// ErrInFlight then rolls back and is not stored, regardless of any [CommitRule]. A skip or a Permanent error gets 500 if Do
+// would overrule it, as after a timeout. Otherwise the empty 200 for a skip depends on the handler's own calls of Do:
 //
 //   - If none has skipped, the delivery rolls back, as it does in [Handler].
 //   - If one has skipped, the handler's other writes commit.
 //   - If another call has also succeeded, the delivery fails, because a loop over events may have stopped early.
 //   - If err also wraps the failure of another call, the delivery fails with that error.
+//
+// A router's central error handler runs after the rollback, so its 200 for a skip never commits. The modules in contrib
+// pass it only the skips that Do would return.
 func Error(w http.ResponseWriter, r *http.Request, err error) {
+	state := enclosingHandler(r.Context())
 	if isSkip(err) {
-		if state := enclosingHandler(r.Context()); state != nil {
+		if state != nil {
 			state.skip.Store(&err)
 		}
 		w.WriteHeader(http.StatusOK)
 		return
 	}
+	if state != nil {
+		err = cmp.Or(state.overrule(err), err)
+	}
 	inFlightStatus := http.StatusServiceUnavailable
 	if r.Header.Get(keyHeader) != "" {
 		inFlightStatus = http.StatusConflict
 	}
-	writeProblem(w, err, inFlightStatus)
+	writeProblem(w, r, err, inFlightStatus)
 }
 
 // problem is a response body in the format of RFC 9457.
@@ -114,10 +124,11 @@ type problem struct {
 }
 
 // writeProblem writes the response for err, and returns its status.
-func writeProblem(w http.ResponseWriter, err error, inFlightStatus int) int {
+func writeProblem(w http.ResponseWriter, r *http.Request, err error, inFlightStatus int) int {
 	status, detail := describeError(err, inFlightStatus)
 	if errors.Is(err, idempotency.ErrInFlight) {
 		w.Header().Set("Retry-After", "1")
+		markInFlight(r.Context())
 	}
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.WriteHeader(status)

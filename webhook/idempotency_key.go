@@ -74,11 +74,12 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 //
 // Install it after authentication, directly around a handler that writes through db.WithContext(r.Context()). A request
 // holds a database connection and its row locks until the handler returns, so avoid slow calls to other services.
+// Middleware that begins a transaction for each request must run inside this one.
 //
 // A response below 500 commits the handler's writes and is stored, except for 401, 403, 408, 425 and 429. Those roll
 // back, so that a retry with a new token does not receive the old rejection. [CommitIf] replaces this rule. A 5xx
-// response, a panic, and a failed gRPC, gRPC-Web or Connect streaming call always roll back. Writes that bypass GORM
-// are not rolled back, nor are those of an existing worker goroutine that does not receive the context.
+// response, a panic, the 409 of [Error], and a failed gRPC, gRPC-Web or Connect streaming call always roll back. Writes that
+// bypass GORM are not rolled back, nor are those of an existing worker goroutine that does not receive the context.
 //
 // The middleware's own error responses are those of [Error]. IdempotencyKey panics if db does not have the plugin or
 // owner is nil.

@@ -80,7 +80,7 @@ type exchange struct {
 
 // runHandler calls the handler inside the delivery's transaction. An error rolls the transaction back.
 func (x *exchange) runHandler(tx *gorm.DB) error {
-	state := newHandlerState(x.handler, x.r, x.uploads)
+	state := newHandlerState(tx.Statement.Context, x.handler, x.r, x.uploads)
 	defer state.returned.Store(true)
 
 	ctx := x.handlerContext(tx.Statement.Context, state)
@@ -158,7 +158,8 @@ func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
 	if err != nil {
 		return err
 	}
-	if !failed && state.rules.accept(x.response, x.handler.commitsByDefault) {
+	asksForRetry := state.inFlight.Load() && x.response.status == http.StatusConflict // If it were stored, no retry could succeed.
+	if !failed && !asksForRetry && state.rules.accept(x.response, x.handler.commitsByDefault) {
 		if x.response.endedWithClient && x.handler.needsWholeResponse {
 			return errEndedWithClient
 		}

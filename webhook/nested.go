@@ -30,6 +30,9 @@ type handlerState struct {
 	// request is the context of the request that the middleware received.
 	request context.Context
 
+	// call is the context that Do has given the handler.
+	call context.Context
+
 	// enclosing is the state of an enclosing middleware's handler, or nil. It cannot be looked up in request later,
 	// because Fiber's adapter copies the handler's own values there.
 	enclosing *handlerState
@@ -43,6 +46,9 @@ type handlerState struct {
 	// skip is the ErrSkip that the handler has passed to Error, if any.
 	skip atomic.Pointer[error]
 
+	// inFlight is true once this package has responded with ErrInFlight inside the handler.
+	inFlight atomic.Bool
+
 	// returned is true once the handler no longer holds the key. Its context may still be in use.
 	returned atomic.Bool
 }
@@ -55,8 +61,8 @@ type visit struct {
 }
 
 // newHandlerState returns the state of a run that starts at h.
-func newHandlerState(h *wrappedHandler, r *http.Request, uploads *uploads) *handlerState {
-	state := &handlerState{request: r.Context(), enclosing: enclosingHandler(r.Context()), uploads: uploads}
+func newHandlerState(call context.Context, h *wrappedHandler, r *http.Request, uploads *uploads) *handlerState {
+	state := &handlerState{request: r.Context(), call: call, enclosing: enclosingHandler(r.Context()), uploads: uploads}
 	state.rules.add(h.commit)
 	state.visits.Store(visit{handler: h, path: r.URL.Path}, true)
 	return state
@@ -68,6 +74,22 @@ func (s *handlerState) clientLeft() bool {
 		return true
 	}
 	return s.enclosing != nil && !s.enclosing.returned.Load() && s.enclosing.clientLeft()
+}
+
+// overrule returns the failure with which Do would replace the handler's ErrSkip or Permanent error, or nil if err stands.
+func (s *handlerState) overrule(err error) error {
+	reviewer, ok := s.call.(interface{ Overrule(err error) error })
+	if !ok || s.returned.Load() {
+		return nil
+	}
+	return reviewer.Overrule(err)
+}
+
+// markInFlight tells the handlers that ctx belongs to that their response may be this package's 409.
+func markInFlight(ctx context.Context) {
+	for state := enclosingHandler(ctx); state != nil; state = state.enclosing {
+		state.inFlight.Store(true)
+	}
 }
 
 // withHandlerState marks ctx as belonging to the handler of d.

@@ -31,6 +31,9 @@ type recorder struct {
 	// onStream is called when the handler turns out to stream: it flushes repeatedly, or calls CloseNotify.
 	onStream func()
 
+	// overrule implements Overrule.
+	overrule func(error) error
+
 	// outer is a copy of the headers that outer middleware had set on w before the handler ran.
 	outer http.Header
 
@@ -113,6 +116,7 @@ func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, state *h
 		ctx:           ctx,
 		clientLeft:    state.clientLeft,
 		onStream:      state.limitStream,
+		overrule:      state.overrule,
 		outer:         outer,
 		startedBefore: responseStarted(w),
 		ginOrEcho:     isGinOrEcho(w),

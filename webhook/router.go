@@ -37,6 +37,11 @@ func Rollback(w http.ResponseWriter, status int) {
 	rec.failure = &handlerFailure{writtenStatus: rec.status, routerStatus: status}
 }
 
+// Overrule returns the failure with which idempotency.Do would replace the handler's ErrSkip or Permanent error, or nil if
+// err stands. The modules in contrib call it before they pass an error on, because a router's error handler runs after the
+// rollback, and would acknowledge any skip. Released modules find it by its name and signature, so neither may change.
+func (rec *recorder) Overrule(err error) error { return rec.overrule(err) }
+
 // handlerFailure describes a call of Rollback.
 type handlerFailure struct {
 	// writtenStatus is the status that the handler had written, or noResponse.
