@@ -57,7 +57,7 @@ func (in *Inbox) addUnordered(ctx context.Context, message Message, earlierID st
 	_, lookupErr := idempotency.Lookup(ctx, db, row.Source, row.EventID)
 	if isKnown := orderingKey != "" || lookupErr == nil; isKnown {
 		message.OrderingKey = orderingKey
-		return in.Add(db, message)
+		return in.add(db, message)
 	}
 	isNew := findErr == nil && errors.Is(lookupErr, idempotency.ErrKeyNotFound)
 	if isNew && earlierID != "" {
