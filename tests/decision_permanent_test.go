@@ -15,18 +15,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-func TestPermanentErrorRollsBack(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
-		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
-			return errors.Join(insertOrder(tx, "e"), idempotency.Permanent(errRollback))
-		}), idempotency.ErrPermanent)
-		assertKeyCount(t, db, "s", 0)
-		assertOrderCount(t, db, "e", 0)
-	})
-}
-
 func TestPermanentErrorOfAWebhookIsUnprocessable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -45,40 +33,6 @@ var errUnknownWallet = errors.New("unknown wallet")
 
 // finalErrors make a consumer stop retrying a message.
 var finalErrors = []error{idempotency.Permanent(errUnknownWallet), errors.Join(errUnknownWallet, idempotency.ErrSkip)}
-
-func TestPermanentDoesNotHideATemporaryFailure(t *testing.T) {
-	t.Parallel()
-	eachConsumer(t, func(t *testing.T, enter entryPoint) {
-		db, _ := openLockedWallet(t, dbOptions{})
-		mustExec(t, db, testdb.Of(t).ShortLockWait)
-		for _, final := range finalErrors {
-			err := enter(db, "locked", func(tx *gorm.DB) error {
-				if err := tx.Exec("UPDATE wallets SET balance = 1 WHERE id = 1").Error; err != nil {
-					return final
-				}
-				return nil
-			})
-			assertDecision(t, err, idempotency.Pause)
-			assertError(t, err, errUnknownWallet)
-		}
-	}, testdb.RowLocks)
-}
-
-func TestPermanentDoesNotHideAReadThatTimedOut(t *testing.T) {
-	t.Parallel()
-	eachConsumer(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
-		for _, final := range finalErrors {
-			assertDecision(t, enter(db, "e", func(tx *gorm.DB) error {
-				mustExec(t, tx, "SET LOCAL statement_timeout = 200")
-				if err := tx.Raw("SELECT 1 FROM pg_sleep(20)").Scan(new(int)).Error; err != nil {
-					return final
-				}
-				return nil
-			}), idempotency.Retry)
-		}
-	}, testdb.PostgreSQL)
-}
 
 func TestPermanentDoesNotHideAShutdown(t *testing.T) {
 	t.Parallel()

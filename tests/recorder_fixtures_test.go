@@ -84,3 +84,11 @@ func assertWarnings(t *testing.T, logs *logRecorder, texts ...string) {
 		t.Errorf("got the warnings %q, want one for each of %q", warnings, texts)
 	}
 }
+
+// assertErrorsLogged is assertWarnings for the level Error.
+func assertErrorsLogged(t *testing.T, logs *logRecorder, texts ...string) {
+	t.Helper()
+	if lines := logs.linesAt("error"); !slices.EqualFunc(lines, texts, strings.Contains) {
+		t.Errorf("got the errors %q, want one for each of %q", lines, texts)
+	}
+}

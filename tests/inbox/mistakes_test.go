@@ -2,6 +2,7 @@ package inbox_test
 
 import (
 	"context"
+	"encoding/hex"
 	"net/http"
 	"testing"
 
@@ -119,4 +120,28 @@ func TestBackoffWithoutAUnitIsReported(t *testing.T) {
 	t.Parallel()
 	a := newAppWithoutTable(t, setup{inbox: inbox.Config{Backoff: constantBackoff(30)}})
 	requireContains(t, a.log.String(), "Config.Backoff returns at most 30ns")
+}
+
+func TestFailedAddIsLoggedOnceWithoutThePayload(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const payload = "4242 4242"
+		const failed = `inbox: event "a" of source "jobs" was not added to idempotency_keys_inbox: `
+		message := inbox.Message{Source: jobs, ID: "a", Header: http.Header{"Card": {payload}}, Body: []byte(payload)}
+		a := newAppWithoutTable(t, setup{})
+
+		requireError(t, a.Add(a.db, message), idempotency.ErrSchema)
+		_, err := idempotency.Do(a.db, "s", "e", nil, func(tx *gorm.DB) error { return a.Add(tx, message) })
+		requireError(t, err, idempotency.ErrSchema)
+		requireError(t, a.Add(a.db, inbox.Message{Source: jobs, ID: "a", OrderingKey: "\n", Body: message.Body}), idempotency.ErrInvalidKey)
+		requireError(t, a.Add(nil, message), idempotency.ErrUnsupported)
+		a.requireLogged(failed, 4)
+		a.requireLogged("migrate up --inbox", 2)
+
+		endpoint := a.Webhook(webhook.Stripe(secret), storeEvent)
+		requireStatus(t, serve(endpoint, stripeRequest(t, `{"id": "evt_1", "card": "`+payload+`"}`)), http.StatusInternalServerError)
+		a.requireLogged("migrate up --inbox", 3)
+		a.requireLogged(payload, 0)
+		a.requireLogged(hex.EncodeToString([]byte(payload)), 0)
+	})
 }

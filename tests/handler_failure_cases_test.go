@@ -1,0 +1,226 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"testing"
+
+	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// These cases do not fit the table of package failuresuite.
+
+func TestRejectionInWithBeforeIsNotHidden(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		deliver := func(result error) error {
+			return deliverPayload(db, "e", mustNotRun(t), idempotency.WithBefore(func(ctx context.Context, _ string) error {
+				assertError(t, writeOrder(db.WithContext(ctx)), idempotency.ErrRefused)
+				return result
+			}))
+		}
+		assertDecision(t, deliver(idempotency.ErrSkip), idempotency.Retry)
+		if err := deliver(errRollback); err != errRollback { //nolint:errorlint // The call must not wrap it.
+			t.Errorf("got %v, want the function's own error", err)
+		}
+		assertErrorsLogged(t, logs, "create on orders", "create on orders")
+	})
+}
+
+// poolUsingLogger needs a connection for each error, like a logger that writes to the database.
+type poolUsingLogger struct {
+	logger.Interface
+
+	use func(ctx context.Context)
+}
+
+func (l poolUsingLogger) Error(ctx context.Context, _ string, _ ...any) { l.use(ctx) }
+
+func TestRejectionIsLoggedOnceAfterTheRollback(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{maxConns: 1})
+		other := openDB(t, dbOptions{})
+		log := poolUsingLogger{Interface: logger.Discard, use: func(ctx context.Context) {
+			ctx, cancel := context.WithTimeout(ctx, longTimeout)
+			defer cancel()
+			assertNoError(t, insertOrder(db.WithContext(ctx), "logged"))
+		}}
+		defer assertOrderCount(t, db, "logged", 1)
+		defer func() { _ = recover() }()
+		_ = viaDo(db.Session(&gorm.Session{Logger: log}), "outer", func(tx *gorm.DB) error {
+			return viaDo(tx, "inner", func(tx *gorm.DB) error { panic(writeOrder(other.WithContext(tx.Statement.Context))) })
+		})
+	})
+}
+
+// These failures recur in every delivery, and the skip discards nothing that the handler wanted to keep.
+func TestSkipAfterTheHandlersOwnCancellationOrRollbackStands(t *testing.T) {
+	t.Parallel()
+	steps := map[string]func(store *gorm.DB) error{
+		"cancelled read": func(store *gorm.DB) error {
+			ctx, cancel := context.WithCancel(store.Statement.Context)
+			cancel()
+			return store.WithContext(ctx).Find(new([]order)).Error
+		},
+		"Rollback of Tx": func(store *gorm.DB) error {
+			raw, err := idempotency.Tx(store)
+			assertNoError(t, err)
+			return raw.Rollback()
+		},
+		"rollback that discards another handle's write": func(store *gorm.DB) error {
+			return store.Transaction(func(own *gorm.DB) error { return errors.Join(writeOrder(own), writeOrder(store), errRollback) })
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for name, step := range steps {
+			err := viaDo(db, name, func(tx *gorm.DB) error {
+				if step(db.WithContext(tx.Statement.Context)) != nil {
+					return idempotency.ErrSkip
+				}
+				return nil
+			})
+			if err != idempotency.ErrSkip { //nolint:errorlint // The call must not wrap it.
+				t.Errorf("%s: got %v, want ErrSkip itself", name, err)
+			}
+		}
+	})
+}
+
+// The godoc states this limit. The timeout may be another service's, and a retry would repeat its call.
+func TestSkipOutsideTheTransactionStandsAfterATimeout(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{dsn: testdb.Of(t).InboxDSN(t)})
+		readAndSkip := func(ctx context.Context) error {
+			ctx, cancel := context.WithTimeout(ctx, 0)
+			defer cancel()
+			err := db.WithContext(ctx).Find(new([]order)).Error
+			assertError(t, err, context.DeadlineExceeded)
+			return fmt.Errorf("%w: %w", idempotency.ErrSkip, err)
+		}
+		before := idempotency.WithBefore(func(ctx context.Context, _ string) error { return readAndSkip(ctx) })
+		assertDecision(t, deliverPayload(db, "before", mustNotRun(t), before), idempotency.Ack)
+
+		accept := webhook.Accept(db, trustedSender, func(ctx context.Context, _ webhook.Event) error { return readAndSkip(ctx) })
+		assertNoError(t, postEvent(t.Context(), "accepted", accept))
+
+		outcome := attemptOnce(t, db, "external", func(in *inbox.Inbox) {
+			in.HandleExternal("external", func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
+				return nil, readAndSkip(ctx)
+			})
+		})
+		if outcome.Decision != idempotency.Ack {
+			t.Errorf("HandleExternal: got %+v, want an acknowledgement", outcome)
+		}
+	})
+}
+
+func TestMiddlewareDoesNotRejectAnEventAfterALockCycle(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		store := &accountStore{db: openWallets(t, dbOptions{})}
+		meet := rendezvous()
+		requireNoError(t, runConcurrently(2, func(i int) error {
+			if i == 0 {
+				defer idempotency.Lock(t.Context(), &store.mu[2])()
+				meet()
+				return store.credit(t.Context(), 1)
+			}
+			endpoint := webhook.EventID(store.db, trustedSender)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				assertNoError(t, store.credit(r.Context(), 1))
+				meet()
+				if store.credit(r.Context(), 2) != nil {
+					webhook.Error(w, r, idempotency.Permanent(errRollback))
+				}
+			}))
+			assertStatus(t, postForResponse(t.Context(), "e", endpoint).Code, http.StatusInternalServerError)
+			return nil
+		}))
+	})
+}
+
+func assertStatus(t *testing.T, got, want int) {
+	t.Helper()
+	if got != want {
+		t.Errorf("got status %d, want %d", got, want)
+	}
+}
+
+// A handler writes an order, and then meets a key that another process holds.
+func TestResponseToAnInnerCallInFlightIsNotStored(t *testing.T) {
+	t.Parallel()
+	commitsEverything := webhook.CommitIf(func(int, http.Header, []byte) bool { return true })
+	innerClient := func(*http.Request) string { return "inner" }
+	steps := map[string]func(db *gorm.DB) http.Handler{
+		"Error": func(db *gorm.DB) http.Handler {
+			return respondingWithError(db, func(tx *gorm.DB) error { return viaDo(tx, "payment", noopHandler) })
+		},
+		"Error behind a second middleware": func(db *gorm.DB) http.Handler {
+			return webhook.EventID(db, trustedSender)(respondingWithError(db, func(tx *gorm.DB) error { return viaDo(tx, "payment", noopHandler) }))
+		},
+		"a second middleware": func(db *gorm.DB) http.Handler {
+			return webhook.IdempotencyKey(db, innerClient)(respondingWithError(db, noopHandler))
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, step := range steps {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				dsn := testdb.Of(t).DSN(t)
+				db := openDB(t, dbOptions{dsn: dsn})
+				endpoint := webhook.IdempotencyKey(db, anyClient, commitsEverything)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+					assertNoError(t, writeOrder(db.WithContext(r.Context())))
+					step(db).ServeHTTP(w, r)
+				}))
+				releasePayment := testsql.HoldKey(t, dsn, "s", "payment")
+				const innerID = `POST / "inner" e`
+				releaseRequest := testsql.HoldKey(t, dsn, "http", innerID)
+
+				first := postForResponse(t.Context(), "e", endpoint)
+				assertStatus(t, first.Code, http.StatusConflict)
+				if first.Header().Get("Retry-After") == "" {
+					t.Error("the response has no Retry-After")
+				}
+				assertOrderCount(t, db, "e", 0)
+
+				releasePayment()
+				releaseRequest()
+				requireNoError(t, idempotency.Forget(t.Context(), db, "http", innerID)) // Its payload differs.
+				assertStatus(t, postForResponse(t.Context(), "e", endpoint).Code, http.StatusOK)
+				assertOrderCount(t, db, "e", 1)
+			})
+		}
+	}, testdb.RowLocks)
+}
+
+func TestHandlersOwnResponseToACallInFlightDecides(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		testsql.HoldKey(t, dsn, "s", "payment")
+		for status, stored := range map[int]int64{http.StatusConflict: 1, http.StatusServiceUnavailable: 0} {
+			id := fmt.Sprint(status)
+			endpoint := webhook.IdempotencyKey(db, anyClient)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				assertNoError(t, insertOrder(db.WithContext(r.Context()), id))
+				assertError(t, viaDo(db.WithContext(r.Context()), "payment", noopHandler), idempotency.ErrInFlight)
+				w.WriteHeader(status)
+			}))
+			assertStatus(t, postForResponse(t.Context(), id, endpoint).Code, status)
+			assertOrderCount(t, db, id, stored)
+		}
+	}, testdb.RowLocks)
+}

@@ -1,0 +1,118 @@
+package tests
+
+import (
+	"context"
+	"net/http"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// These tests cover the section "A transaction for each request" of docs/http-middleware.md.
+
+type requestTxKey struct{}
+
+// inTransaction is an application's middleware. It responds after its commit.
+func inTransaction(db *gorm.DB, next func(r *http.Request) error) http.Handler {
+	return respondingToRequest(func(r *http.Request) error {
+		return db.WithContext(r.Context()).Transaction(func(tx *gorm.DB) error {
+			return next(r.WithContext(context.WithValue(r.Context(), requestTxKey{}, tx)))
+		})
+	})
+}
+
+func respondingToRequest(handle func(r *http.Request) error) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if handle(r) != nil {
+			http.Error(w, "cannot create the order", http.StatusInternalServerError)
+		}
+	}
+}
+
+func requestTx(ctx context.Context) *gorm.DB {
+	return ctx.Value(requestTxKey{}).(*gorm.DB).WithContext(ctx)
+}
+
+// failingFirstCommit returns a handler that writes an order. In its first run, it also dooms the commit of tx.
+func failingFirstCommit(t *testing.T, db *gorm.DB) func(tx *gorm.DB) error {
+	doom := func(tx *gorm.DB) {
+		killSession(t, db.WithContext(idempotency.WithoutScope(t.Context())), uint32(sessionID(t, tx)))
+	}
+	if testdb.Of(t).Has(testdb.DeferredConstraints) {
+		mustExec(t, db, "CREATE TABLE invoices (order_id bigint REFERENCES orders DEFERRABLE INITIALLY DEFERRED)")
+		doom = func(tx *gorm.DB) { mustExec(t, tx, "INSERT INTO invoices VALUES (-1)") }
+	}
+	runs := 0
+	return func(tx *gorm.DB) error {
+		requireNoError(t, writeOrder(tx))
+		runs++
+		if runs == 1 {
+			doom(tx)
+		}
+		return nil
+	}
+}
+
+// ordersAfterARetry checks that the first request fails and its retry succeeds, and returns the number of orders.
+func ordersAfterARetry(t *testing.T, db *gorm.DB, endpoint http.Handler) int64 {
+	t.Helper()
+	requireError(t, postEvent(t.Context(), "e", endpoint), errNotAcknowledged)
+	requireNoError(t, postEvent(t.Context(), "e", endpoint))
+	return countOrders(t, db, "e")
+}
+
+func TestRequestsTransactionSurvivesAFailedCommit(t *testing.T) {
+	t.Parallel()
+	orders := map[string]func(db *gorm.DB, handler func(*gorm.DB) error) http.Handler{
+		"inside IdempotencyKey": func(db *gorm.DB, handler func(*gorm.DB) error) http.Handler {
+			return webhook.IdempotencyKey(db, anyClient)(inTransaction(db, func(r *http.Request) error { return handler(requestTx(r.Context())) }))
+		},
+		"inside EventID": func(db *gorm.DB, handler func(*gorm.DB) error) http.Handler {
+			return webhook.EventID(db, trustedSender)(inTransaction(db, func(r *http.Request) error { return handler(requestTx(r.Context())) }))
+		},
+		"around Do": func(db *gorm.DB, handler func(*gorm.DB) error) http.Handler {
+			return inTransaction(db, func(r *http.Request) error { return viaDo(requestTx(r.Context()), "e", handler) })
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, endpoint := range orders {
+			db := openDB(t, dbOptions{})
+			if got := ordersAfterARetry(t, db, endpoint(db, failingFirstCommit(t, db))); got != 1 {
+				t.Errorf("%s: got %d orders, want 1", name, got)
+			}
+		}
+	})
+}
+
+// aroundMiddleware is the wrong order.
+func aroundMiddleware(db *gorm.DB, handle func(r *http.Request) error) http.Handler {
+	protected := webhook.IdempotencyKey(db, anyClient)(respondingToRequest(handle))
+	return inTransaction(db, func(r *http.Request) error { return postEvent(r.Context(), "e", protected) })
+}
+
+func TestRequestsTransactionAroundTheMiddlewareIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		endpoint := aroundMiddleware(db, func(r *http.Request) error { return writeOrder(requestTx(r.Context())) })
+		requireError(t, postEvent(t.Context(), "e", endpoint), errNotAcknowledged)
+		assertErrorsLogged(t, logs, "do not use WithoutScope: see docs/http-middleware.md#a-transaction-for-each-request", "returned 500")
+	})
+}
+
+func TestWithoutScopeLosesTheWritesOfARequestsTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		handler := failingFirstCommit(t, db)
+		endpoint := aroundMiddleware(db, func(r *http.Request) error { return handler(requestTx(idempotency.WithoutScope(r.Context()))) })
+		if got := ordersAfterARetry(t, db, endpoint); got != 0 {
+			t.Errorf("got %d orders, want none: the manual says that the retry is replayed", got)
+		}
+	}, testdb.RowLocks)
+}
