@@ -1,6 +1,7 @@
 package idempotencyecho
 
 import (
+	"cmp"
 	"errors"
 	"maps"
 	"net/http"
@@ -50,6 +51,7 @@ func runInTransaction(c *echo.Context, w http.ResponseWriter, r *http.Request, n
 	c.SetRequest(r)
 	c.SetResponse(response)
 	if err := next(c); err != nil {
+		err = cmp.Or(overrule(w, err), err)
 		webhook.Rollback(w, statusOf(err))
 		return err
 	}
@@ -71,6 +73,16 @@ func sentStatus(w http.ResponseWriter) int {
 		return 0
 	}
 	return response.Status
+}
+
+// overrule returns the failure with which idempotency.Do would replace a handler's ErrSkip or Permanent error, or nil if err
+// stands. w is the middleware's writer.
+func overrule(w http.ResponseWriter, err error) error {
+	reviewer, ok := w.(interface{ Overrule(err error) error })
+	if !ok {
+		return nil
+	}
+	return reviewer.Overrule(err)
 }
 
 // statusOf returns the status with which Echo's default error handler responds to err.

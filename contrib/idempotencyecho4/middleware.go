@@ -9,8 +9,8 @@
 // response is buffered, and sent after the commit.
 //
 // If the handler returns an error, its writes roll back. The error reaches outer middleware and Echo's error handler
-// unchanged. A response that the handler has already written is sent if its status is 400 or above, and discarded
-// otherwise.
+// unchanged, except for an ErrSkip or Permanent that [idempotency.Do] would overrule. A response that the handler has already
+// written is sent if its status is 400 or above, and discarded otherwise.
 //
 // The package imports only Echo, GORM, the standard library, and the public API of packages idempotency and webhook.
 package idempotencyecho4

@@ -1,6 +1,7 @@
 package idempotencyecho4
 
 import (
+	"cmp"
 	"errors"
 	"maps"
 	"net/http"
@@ -62,6 +63,7 @@ func runInTransaction(c echo.Context, w http.ResponseWriter, r *http.Request, ne
 	c.SetRequest(r)
 	c.SetResponse(response)
 	if err := next(c); err != nil {
+		err = cmp.Or(overrule(w, err), err)
 		webhook.Rollback(w, statusOf(err))
 		return err
 	}
@@ -78,6 +80,16 @@ func runInTransaction(c echo.Context, w http.ResponseWriter, r *http.Request, ne
 		response.WriteHeader(http.StatusOK)
 	}
 	return nil
+}
+
+// overrule returns the failure with which idempotency.Do would replace a handler's ErrSkip or Permanent error, or nil if err
+// stands. w is the middleware's writer.
+func overrule(w http.ResponseWriter, err error) error {
+	reviewer, ok := w.(interface{ Overrule(err error) error })
+	if !ok {
+		return nil
+	}
+	return reviewer.Overrule(err)
 }
 
 // statusOf returns the status with which Echo's default error handler responds to err.

@@ -10,8 +10,8 @@
 // commit. It must not call c.End, which sends the response immediately.
 //
 // If the handler returns an error, its writes roll back. The error reaches outer middleware and Fiber's error handler
-// unchanged. Unless the handler has set a status of 400 or above, its response is discarded and the status is 500 until
-// the error handler sets one.
+// unchanged, except for an ErrSkip or Permanent that [idempotency.Do] would overrule. Unless the handler has set a status of
+// 400 or above, its response is discarded and the status is 500 until the error handler sets one.
 //
 // The package imports only Fiber, GORM, the standard library, and the public API of packages idempotency and webhook.
 package idempotencyfiber

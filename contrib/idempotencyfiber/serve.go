@@ -1,6 +1,7 @@
 package idempotencyfiber
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -77,6 +78,7 @@ func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request, clien
 		return err
 	}
 	if err != nil {
+		err = cmp.Or(overrule(w, err), err)
 		webhook.Rollback(w, statusOf(err))
 		return err
 	}
@@ -135,6 +137,16 @@ func discardSuccess(c fiber.Ctx, outerHeader http.Header) {
 	}
 	response.ResetBody()
 	response.SetStatusCode(http.StatusInternalServerError)
+}
+
+// overrule returns the failure with which idempotency.Do would replace a handler's ErrSkip or Permanent error, or nil if err
+// stands. w is the middleware's writer.
+func overrule(w http.ResponseWriter, err error) error {
+	reviewer, ok := w.(interface{ Overrule(err error) error })
+	if !ok {
+		return nil
+	}
+	return reviewer.Overrule(err)
 }
 
 // statusOf returns the status with which Fiber's default error handler responds to err.

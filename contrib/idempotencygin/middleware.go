@@ -9,7 +9,8 @@
 //
 // A handler that calls c.Error, or aborts without a status, is rolled back. A response that it has written is sent if
 // its status is 400 or above, and discarded otherwise. Outer middleware can then respond to the error. If none does,
-// the client receives the error status that the handler set, or 500.
+// the client receives the error status that the handler set, or 500. In c.Errors, an ErrSkip or Permanent is replaced if
+// [idempotency.Do] would overrule it.
 //
 // The package imports only gin, GORM, the standard library, and the public API of packages idempotency and webhook.
 package idempotencygin

@@ -110,6 +110,9 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 		return outcome{written: writer.Written()}
 	}
 
+	if reportedError {
+		overruleErrors(w, c.Errors[earlierErrors:])
+	}
 	if writer.Status() < http.StatusBadRequest {
 		webhook.Rollback(w, http.StatusInternalServerError)
 		return outcome{errorStatus: http.StatusInternalServerError}
@@ -119,6 +122,19 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 		return outcome{written: true}
 	}
 	return outcome{errorStatus: writer.Status()}
+}
+
+// overruleErrors replaces a handler's ErrSkip and Permanent errors where idempotency.Do would. w is the middleware's writer.
+func overruleErrors(w http.ResponseWriter, reported []*gin.Error) {
+	reviewer, ok := w.(interface{ Overrule(err error) error })
+	if !ok {
+		return
+	}
+	for i, original := range reported {
+		if failure := reviewer.Overrule(original.Err); failure != nil {
+			reported[i] = &gin.Error{Err: failure, Type: original.Type, Meta: original.Meta} // Requests may share the original.
+		}
+	}
 }
 
 // dropResponse makes pending writes to the client fail. It needs a writer that can be unwrapped, such as gin's own.

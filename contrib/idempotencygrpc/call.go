@@ -44,7 +44,7 @@ func (c *call) serve(ctx context.Context) (any, error) {
 	switch {
 	case c.failedInHandler(err):
 		c.logHandlerError(ctx)
-		return c.send(ctx, c.response), c.handlerErr
+		return c.send(ctx, c.response), reviewedError(c.handlerErr, err)
 	case err != nil:
 		return nil, c.fail(c.work, err)
 	case result.Replayed:

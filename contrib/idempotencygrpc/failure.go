@@ -121,6 +121,37 @@ func (unavailableError) GRPCStatus() *status.Status {
 	return status.New(codes.Unavailable, unavailableMessage)
 }
 
+// reviewedError returns the handler's error, unless the delivery's error shows that idempotency.Do has overruled its ErrSkip
+// or Permanent. An outer interceptor could otherwise acknowledge the call.
+func reviewedError(handlerErr, deliveryErr error) error {
+	for _, mark := range []error{idempotency.ErrSkip, idempotency.ErrPermanent} {
+		if errors.Is(handlerErr, mark) && !errors.Is(deliveryErr, mark) {
+			return overruledError{error: deliveryErr, status: statusOf(handlerErr)}
+		}
+	}
+	return handlerErr
+}
+
+// overruledError is the delivery's error, with the status of the handler's. The client must not get the database's text.
+type overruledError struct {
+	error
+
+	status *status.Status
+}
+
+func (e overruledError) Unwrap() error { return e.error }
+
+// GRPCStatus returns what the client receives.
+func (e overruledError) GRPCStatus() *status.Status { return e.status }
+
+// statusOf returns the status that gRPC sends for a handler's error.
+func statusOf(err error) *status.Status {
+	if sent, ok := status.FromError(err); ok {
+		return sent
+	}
+	return status.FromContextError(err)
+}
+
 // warnOfUnknownDeadline logs once that a handler got no grace period, although its client may have caused the timeout.
 func (c *call) warnOfUnknownDeadline(ctx context.Context) {
 	if c.work.endedByUnknownDeadline() && !c.warnedOfDeadline.Swap(true) {
@@ -131,11 +162,7 @@ func (c *call) warnOfUnknownDeadline(ctx context.Context) {
 
 // logHandlerError logs a rollback. It omits the error's text, which may quote the request.
 func (c *call) logHandlerError(ctx context.Context) {
-	sent, ok := status.FromError(c.handlerErr)
-	if !ok {
-		sent = status.FromContextError(c.handlerErr)
-	}
-	c.logFailure(ctx, sent.Code(), "rolled back because the handler returned an error")
+	c.logFailure(ctx, statusOf(c.handlerErr).Code(), "rolled back because the handler returned an error")
 }
 
 func (c *call) logFailure(ctx context.Context, code codes.Code, cause string) {

@@ -18,8 +18,11 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/contrib/idempotencygrpc"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/failuresuite"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
@@ -57,6 +60,37 @@ func TestHandlerErrorRollsBackAndReachesTheClientUnchanged(t *testing.T) {
 		requireProcessed(t, s.serve(s.create).create("k"))
 		s.requireRows(1, 1)
 	})
+}
+
+// The outcome is the error that an outer interceptor receives, because it may acknowledge a skip.
+func TestNoFailureIsAcknowledgedOrHidden(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		failuresuite.Run(t, func(_ *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {
+			request := &pb.SimpleRequest{Payload: &pb.Payload{Body: []byte(failuresuite.Payload)}}
+			_, err := intercept(idempotencygrpc.UnaryServerInterceptor(db, customer), id, request, func(ctx context.Context, _ any) (any, error) {
+				return &pb.SimpleResponse{}, handler(db.WithContext(ctx))
+			})
+			isInterceptorsOwn := err != nil && errors.Unwrap(err) == nil && status.Code(err) != codes.Unknown
+			if isInterceptorsOwn {
+				return failuresuite.Outcome{Decision: idempotency.Retry, Text: err.Error()}
+			}
+			return failuresuite.Returned(err)
+		})
+	})
+}
+
+func TestOverruledSkipKeepsItsStatus(t *testing.T) {
+	t.Parallel()
+	s := newShop(t, idempotency.Config{})
+	skip := fmt.Errorf("%w: %w", idempotency.ErrSkip, status.Error(codes.NotFound, "no such customer"))
+	r := s.serve(func(ctx context.Context, _ any) (any, error) {
+		expired, cancel := context.WithTimeout(ctx, 0)
+		defer cancel()
+		s.db.WithContext(expired).Take(&order{})
+		return nil, skip
+	}).create("k")
+	requireStatus(t, r.err, codes.NotFound, skip.Error())
 }
 
 func TestObserveReceivesTheHandlersStatusAndAReason(t *testing.T) {

@@ -24,7 +24,8 @@ import (
 // The handler writes through db.WithContext(ctx). Its writes commit together with its response, and nothing is sent
 // before that commit. If the handler returns an error, its writes and the key roll back, and the client receives the
 // error unchanged, except that an error without a status becomes Unavailable if a transient database failure caused it.
-// A panic propagates after the rollback.
+// Outer interceptors do not see an ErrSkip or Permanent that [idempotency.Do] has overruled. A panic propagates after the
+// rollback.
 //
 // If the client cancels the call, disconnects or reaches its own deadline, a handler that has started gets 30 more seconds,
 // and its response is stored for the retry. Config.HandlerTimeout applies immediately, and so does an outer interceptor's

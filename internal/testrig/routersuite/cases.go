@@ -20,6 +20,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/failuresuite"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/snapshottest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
@@ -456,6 +457,21 @@ func (f *fixture) expectFailure(got response, want failure) {
 	handled := f.handledErrors.Load()
 	if want.err != nil && (handled != 1 || !errors.Is(got.logged.Err, want.err)) {
 		f.t.Errorf("the error was handled %d times and logged as %v, want once and %v", handled, got.logged.Err, want.err)
+	}
+}
+
+// failureEntryPoint judges the error that reaches the router's error handler, which runs after the rollback, and may
+// acknowledge a skip.
+func failureEntryPoint(router Router, guard Guard) failuresuite.EntryPoint {
+	return func(t *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {
+		t.Helper()
+		f := &fixture{t: t, db: db, router: router}
+		f.start(func(c Context) error { return handler(db.WithContext(c.RequestContext())) }, guard)
+		got := f.send(request{body: failuresuite.Payload, header: map[string]string{"Idempotency-Key": id}})
+		if got.logged.Err != nil || got.status == http.StatusOK {
+			return failuresuite.Returned(got.logged.Err)
+		}
+		return failuresuite.Outcome{Decision: idempotency.Retry, Text: got.body}
 	}
 }
 

@@ -1,5 +1,5 @@
 // Package routersuite is the test suite that every router adapter passes, on every database. It may import the
-// library's public packages, testdb, snapshottest, GORM and the Standard Webhooks library, but no router.
+// library's public packages, testdb, failuresuite, snapshottest, GORM and the Standard Webhooks library, but no router.
 //
 // An adapter's tests implement [Router] with the router's own API, and call [Run]. The example programs call [Stress].
 package routersuite
@@ -17,6 +17,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/failuresuite"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -129,6 +130,9 @@ func Run(t *testing.T, router Router) {
 		})
 		if testdb.Of(t).Has(testdb.MySQL) {
 			t.Run("row lock", func(t *testing.T) { testRowLockIsEnough(t, router) })
+		}
+		for name, guard := range guards {
+			t.Run(name+" after a failure", func(t *testing.T) { failuresuite.Run(t, failureEntryPoint(router, guard)) })
 		}
 		t.Run("stress", func(t *testing.T) { testStress(t, router) })
 	})
