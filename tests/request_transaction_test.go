@@ -101,7 +101,7 @@ func TestRequestsTransactionAroundTheMiddlewareIsRejected(t *testing.T) {
 		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
 		endpoint := aroundMiddleware(db, func(r *http.Request) error { return writeOrder(requestTx(r.Context())) })
 		requireError(t, postEvent(t.Context(), "e", endpoint), errNotAcknowledged)
-		assertErrorsLogged(t, logs, "do not use WithoutScope: see docs/http-middleware.md#a-transaction-for-each-request", "returned 500")
+		assertErrorsLogged(t, logs, "with it; begin that transaction inside the handler", "returned 500")
 	})
 }
 
