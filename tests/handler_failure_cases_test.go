@@ -4,7 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
+	"strings"
+	"syscall"
 	"testing"
 
 	"gorm.io/gorm"
@@ -38,30 +41,48 @@ func TestRejectionInWithBeforeIsNotHidden(t *testing.T) {
 	})
 }
 
-// poolUsingLogger needs a connection for each error, like a logger that writes to the database.
-type poolUsingLogger struct {
+// databaseLogger writes the order "logged" for each error.
+type databaseLogger struct {
 	logger.Interface
 
-	use func(ctx context.Context)
+	t  *testing.T
+	db *gorm.DB
 }
 
-func (l poolUsingLogger) Error(ctx context.Context, _ string, _ ...any) { l.use(ctx) }
+func withDatabaseLogger(t *testing.T, db *gorm.DB) *gorm.DB {
+	return db.Session(&gorm.Session{Logger: databaseLogger{Interface: logger.Discard, t: t, db: db}})
+}
+
+func (l databaseLogger) Error(ctx context.Context, _ string, _ ...any) {
+	ctx, cancel := context.WithTimeout(ctx, longTimeout)
+	defer cancel()
+	assertNoError(l.t, insertOrder(l.db.WithContext(ctx), "logged"))
+}
 
 func TestRejectionIsLoggedOnceAfterTheRollback(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{maxConns: 1})
 		other := openDB(t, dbOptions{})
-		log := poolUsingLogger{Interface: logger.Discard, use: func(ctx context.Context) {
-			ctx, cancel := context.WithTimeout(ctx, longTimeout)
-			defer cancel()
-			assertNoError(t, insertOrder(db.WithContext(ctx), "logged"))
-		}}
 		defer assertOrderCount(t, db, "logged", 1)
 		defer func() { _ = recover() }()
-		_ = viaDo(db.Session(&gorm.Session{Logger: log}), "outer", func(tx *gorm.DB) error {
+		_ = viaDo(withDatabaseLogger(t, db), "outer", func(tx *gorm.DB) error {
 			return viaDo(tx, "inner", func(tx *gorm.DB) error { panic(writeOrder(other.WithContext(tx.Statement.Context))) })
 		})
+	})
+}
+
+func TestFailedAddIsLoggedWithoutASecondConnection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{maxConns: 1})
+		outbox, err := inbox.New(db, inbox.Config{})
+		requireNoError(t, err)
+		requireNoError(t, viaDo(withDatabaseLogger(t, db), "e", func(tx *gorm.DB) error {
+			assertError(t, outbox.Add(tx, inbox.Message{Source: "mail"}), idempotency.ErrInvalidKey)
+			return nil
+		}))
+		assertOrderCount(t, db, "logged", 1)
 	})
 }
 
@@ -152,6 +173,34 @@ func TestMiddlewareDoesNotRejectAnEventAfterALockCycle(t *testing.T) {
 	})
 }
 
+func TestMiddlewareLogsThatPermanentWasOverruled(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		endpoint := webhook.EventID(db, trustedSender)(respondingWithError(db, func(tx *gorm.DB) error {
+			expired, cancel := context.WithTimeout(tx.Statement.Context, 0)
+			defer cancel()
+			return idempotency.Permanent(fmt.Errorf("%s: %w", secret, tx.WithContext(expired).Raw("SELECT 1").Row().Err()))
+		}))
+		assertStatus(t, postForResponse(t.Context(), "e", endpoint).Code, http.StatusInternalServerError)
+		assertErrorsLogged(t, logs, "its ErrSkip or Permanent was overruled")
+		if lines := logs.linesAt("error"); strings.Contains(fmt.Sprint(lines), secret) {
+			t.Errorf("got %q, want no text of the handler's error", lines)
+		}
+	})
+}
+
+func TestMiddlewareKeepsPermanentForAnotherServicesError(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		refused := &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
+		endpoint := webhook.EventID(db, trustedSender)(respondingWithError(db, func(*gorm.DB) error { return idempotency.Permanent(refused) }))
+		assertStatus(t, postForResponse(t.Context(), "e", endpoint).Code, http.StatusUnprocessableEntity)
+	})
+}
+
 func assertStatus(t *testing.T, got, want int) {
 	t.Helper()
 	if got != want {
@@ -180,7 +229,8 @@ func TestResponseToAnInnerCallInFlightIsNotStored(t *testing.T) {
 			t.Run(name, func(t *testing.T) {
 				t.Parallel()
 				dsn := testdb.Of(t).DSN(t)
-				db := openDB(t, dbOptions{dsn: dsn})
+				logs := &logRecorder{}
+				db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}})
 				endpoint := webhook.IdempotencyKey(db, anyClient, commitsEverything)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 					assertNoError(t, writeOrder(db.WithContext(r.Context())))
 					step(db).ServeHTTP(w, r)
@@ -195,6 +245,9 @@ func TestResponseToAnInnerCallInFlightIsNotStored(t *testing.T) {
 					t.Error("the response has no Retry-After")
 				}
 				assertOrderCount(t, db, "e", 0)
+				if warnings := logs.linesAt("warn"); !strings.Contains(fmt.Sprint(warnings), "an inner call was in flight") {
+					t.Errorf("got the warnings %q, want the cause", warnings)
+				}
 
 				releasePayment()
 				releaseRequest()

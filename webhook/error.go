@@ -87,8 +87,9 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 // ErrSignature, because such an error is about a call that the function made, not about the provider's request.
 //
 // Inside a handler behind [EventID] or [IdempotencyKey], pass the request that the handler has received. The 409 for
-// ErrInFlight then rolls back and is not stored, regardless of any [CommitRule]. A skip or a Permanent error gets 500 if Do
-// would overrule it, as after a timeout. Otherwise the empty 200 for a skip depends on the handler's own calls of Do:
+// ErrInFlight then rolls back and is not stored, regardless of any [CommitRule]. A skip or a Permanent error counts as an
+// ordinary error if it is overruled, as after a statement's timeout: see [idempotency.ErrSkip]. Otherwise the empty 200 for a
+// skip depends on the handler's own calls of Do:
 //
 //   - If none has skipped, the delivery rolls back, as it does in [Handler].
 //   - If one has skipped, the handler's other writes commit.

@@ -158,16 +158,34 @@ func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
 	if err != nil {
 		return err
 	}
-	asksForRetry := state.inFlight.Load() && x.response.status == http.StatusConflict // If it were stored, no retry could succeed.
-	if !failed && !asksForRetry && state.rules.accept(x.response, x.handler.commitsByDefault) {
+	if !failed && !x.asksForRetry(state) && state.rules.accept(x.response, x.handler.commitsByDefault) {
 		if x.response.endedWithClient && x.handler.needsWholeResponse {
 			return errEndedWithClient
 		}
 		return ctx.Err() // A handler whose context has ended may have cut its response short.
 	}
-	// An http.Handler cannot return its error. Include a transient database failure, if there was one, for the log.
+	return x.explainRollback(ctx, state)
+}
+
+// asksForRetry reports whether the response is this package's 409. If that were stored, no retry could succeed.
+func (x *exchange) asksForRetry(state *handlerState) bool {
+	return state.inFlight.Load() && x.response.status == http.StatusConflict
+}
+
+// explainRollback returns errRolledBack with what is known about its cause, for the log. It omits the text of the
+// handler's error, which may quote the payload.
+func (x *exchange) explainRollback(ctx context.Context, state *handlerState) error {
 	if err := idempotency.TransientError(ctx, nil); err != nil {
 		return fmt.Errorf("%w: %w", errRolledBack, err)
+	}
+	switch failure := x.response.failure; {
+	case state.overruled.Load():
+		return fmt.Errorf("%w: its ErrSkip or Permanent was overruled, as after a timeout: "+
+			"see docs/reference/transactions.md#replaced-errors", errRolledBack)
+	case x.asksForRetry(state):
+		return fmt.Errorf("%w: an inner call was in flight", errRolledBack)
+	case failure != nil && failure.writtenStatus < http.StatusBadRequest:
+		return fmt.Errorf("%w: it returned an error to the router, whose error handler may have sent another status", errRolledBack)
 	}
 	return errRolledBack
 }

@@ -49,6 +49,9 @@ type handlerState struct {
 	// inFlight is true once this package has responded with ErrInFlight inside the handler.
 	inFlight atomic.Bool
 
+	// overruled is true once an error of the handler has been replaced.
+	overruled atomic.Bool
+
 	// returned is true once the handler no longer holds the key. Its context may still be in use.
 	returned atomic.Bool
 }
@@ -82,7 +85,11 @@ func (s *handlerState) overrule(err error) error {
 	if !ok || s.returned.Load() {
 		return nil
 	}
-	return reviewer.Overrule(err)
+	failure := reviewer.Overrule(err)
+	if failure != nil {
+		s.overruled.Store(true)
+	}
+	return failure
 }
 
 // markInFlight tells the handlers that ctx belongs to that their response may be this package's 409.

@@ -44,7 +44,7 @@ func (c *call) serve(ctx context.Context) (any, error) {
 	switch {
 	case c.failedInHandler(err):
 		c.logHandlerError(ctx)
-		return c.send(ctx, c.response), reviewedError(c.handlerErr, err)
+		return c.send(ctx, c.response), c.handlerErr
 	case err != nil:
 		return nil, c.fail(c.work, err)
 	case result.Replayed:
@@ -83,6 +83,9 @@ func (c *call) runHandler(tx *gorm.DB) error {
 	}
 	if err := c.handlerErr; err != nil {
 		c.handlerErr = markUnavailable(ctx, err)
+		if failure := overrule(tx, err); failure != nil {
+			c.handlerErr = overruledError{error: failure, status: statusOf(c.handlerErr)}
+		}
 		return withReason(err)
 	}
 	if err := c.work.Err(); err != nil { // The transaction's own context may end a moment later.

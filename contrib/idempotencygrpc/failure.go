@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 )
@@ -121,18 +122,17 @@ func (unavailableError) GRPCStatus() *status.Status {
 	return status.New(codes.Unavailable, unavailableMessage)
 }
 
-// reviewedError returns the handler's error, unless the delivery's error shows that idempotency.Do has overruled its ErrSkip
-// or Permanent. An outer interceptor could otherwise acknowledge the call.
-func reviewedError(handlerErr, deliveryErr error) error {
-	for _, mark := range []error{idempotency.ErrSkip, idempotency.ErrPermanent} {
-		if errors.Is(handlerErr, mark) && !errors.Is(deliveryErr, mark) {
-			return overruledError{error: deliveryErr, status: statusOf(handlerErr)}
-		}
+// overrule returns the failure with which idempotency.Do would replace a handler's ErrSkip or Permanent error, or nil if err
+// stands. An outer interceptor could otherwise acknowledge the call.
+func overrule(tx *gorm.DB, err error) error {
+	reviewer, ok := tx.Statement.Context.(interface{ Overrule(err error) error })
+	if !ok {
+		return nil
 	}
-	return handlerErr
+	return reviewer.Overrule(err)
 }
 
-// overruledError is the delivery's error, with the status of the handler's. The client must not get the database's text.
+// overruledError is such a failure, with the status of the handler's error. The client must not get the database's text.
 type overruledError struct {
 	error
 

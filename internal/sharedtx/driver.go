@@ -137,7 +137,7 @@ func (c *conn) ExecContext(ctx context.Context, query string, namedArgs []driver
 func (c *conn) QueryContext(ctx context.Context, query string, namedArgs []driver.NamedValue) (driver.Rows, error) {
 	args := sqlArgs(namedArgs)
 	sendCtx, done := c.supervise(ctx, query, args)
-	result := &rows{}
+	result := &rows{ctx: ctx}
 	streaming := false
 	err := c.run(sendCtx, query, func(sub *Subtx, mode access) error {
 		if err := result.open(sendCtx, sub, c.queryToSend(query), args); err != nil {

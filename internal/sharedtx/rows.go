@@ -15,6 +15,8 @@ import (
 // rows streams a result from the connection. When another statement needs the connection, the remaining rows are
 // buffered in memory.
 type rows struct {
+	// ctx is the application's context.
+	ctx     context.Context
 	subtx   *Subtx
 	target  store.QueryTarget
 	columns []*sql.ColumnType
@@ -247,6 +249,8 @@ func (r *rows) endOfRows() error {
 // Close implements driver.Rows. It returns an error if the query failed at a row that was never read, because that
 // aborts the transaction. database/sql also calls it when Next has returned an error.
 func (r *rows) Close() error {
+	// At the deadline, database/sql closes the rows and gives the application an error, even if all of them are buffered.
+	reportDeadline(r.ctx, r.subtx.Owner)
 	if r.write == nil {
 		return r.closeRead()
 	}

@@ -16,6 +16,10 @@ type Supervisor interface {
 	// callers are those of its first write.
 	WriteExpired(err error, callers []uintptr)
 
+	// DeadlineExceeded is called if a statement has failed after its context's deadline, or its rows were still open then. It
+	// may run on a goroutine of database/sql, which must not read the statement's arguments.
+	DeadlineExceeded()
+
 	// CallerEnded reports whether the context of the handler's caller has ended.
 	CallerEnded() bool
 
@@ -77,9 +81,20 @@ func (c *conn) supervise(ctx context.Context, query string, args []any) (_ conte
 	return sendCtx, func(err error) {
 		cancel()
 		repeatsEarlierError := err != nil && errors.As(err, new(abortedError))
-		if !repeatsEarlierError {
-			supervisor.StatementDone(ctx, statement, err)
+		if repeatsEarlierError {
+			return
 		}
+		supervisor.StatementDone(ctx, statement, err)
+		if err != nil {
+			reportDeadline(ctx, supervisor)
+		}
+	}
+}
+
+// reportDeadline calls Supervisor.DeadlineExceeded if ctx has ended at its deadline. owner may be nil.
+func reportDeadline(ctx context.Context, owner any) {
+	if supervisor, ok := owner.(Supervisor); ok && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		supervisor.DeadlineExceeded()
 	}
 }
 

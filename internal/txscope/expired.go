@@ -70,9 +70,12 @@ func RecordFailedCall(db *gorm.DB) {
 		return
 	}
 	if s := ownerOfStatement(db); s != nil {
-		s.recordTimedOutRead(sharedtx.Statement{})
+		s.DeadlineExceeded()
 	}
 }
+
+// DeadlineExceeded implements sharedtx.Supervisor.
+func (s *Scope) DeadlineExceeded() { s.recordTimedOutRead(sharedtx.Statement{}) }
 
 // recordTimedOutRead records a read that exceeded its deadline, with this handler and the enclosing ones. Without its SQL, no
 // later statement counts as its retry.

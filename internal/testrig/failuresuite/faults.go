@@ -81,6 +81,14 @@ var expectedErrors = []fault{
 		cause: "record not found",
 	},
 	{
+		name: "record not found in the retry of an expired read on tx",
+		occur: func(_ *cell, tx *gorm.DB) error {
+			_ = find(expired(tx), missingCustomer)
+			return find(tx, missingCustomer)
+		},
+		cause: "record not found",
+	},
+	{
 		name:  "deadline of another service",
 		occur: func(*cell, *gorm.DB) error { return context.DeadlineExceeded },
 	},
@@ -255,7 +263,30 @@ var timedOutReads = []fault{
 	},
 	{
 		name:           "deadline between two rows",
-		occur:          func(c *cell, tx *gorm.DB) error { return readUntilDeadline(c.store(tx)) },
+		occur:          func(c *cell, tx *gorm.DB) error { return readUntilDeadline(c.store(tx), succeed) },
+		overrules:      afterTimedOutRead,
+		replacesErrors: true,
+	},
+	{
+		name: "deadline between two rows, after a write",
+		occur: func(c *cell, tx *gorm.DB) error {
+			return readUntilDeadline(c.store(tx), func(db *gorm.DB) error { return visit(db, freeCustomer) })
+		},
+		overrules: afterTimedOutRead,
+		decision:  idempotency.Retry,
+	},
+	{
+		name: "deadline during a read on Tx",
+		occur: func(c *cell, tx *gorm.DB) error {
+			return onSQLTx(tx, func(raw *sql.Tx) error {
+				ctx := newDeadline(tx)
+				rows, err := raw.QueryContext(ctx, "SELECT id FROM customers")
+				if err != nil {
+					return err
+				}
+				return ctx.interrupt(rows)
+			})
+		},
 		overrules:      afterTimedOutRead,
 		replacesErrors: true,
 	},

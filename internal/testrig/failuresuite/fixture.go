@@ -206,7 +206,7 @@ func expired(db *gorm.DB) *gorm.DB {
 	return db.WithContext(ctx)
 }
 
-// deadline is a context whose deadline passes when pass is called.
+// deadline is a context whose deadline passes in interrupt.
 type deadline struct {
 	context.Context
 
@@ -217,7 +217,6 @@ func newDeadline(db *gorm.DB) deadline {
 	return deadline{Context: db.Statement.Context, done: make(chan struct{})}
 }
 
-func (d deadline) pass()                 { close(d.done) }
 func (d deadline) Done() <-chan struct{} { return d.done }
 
 func (d deadline) Err() error {
@@ -229,22 +228,25 @@ func (d deadline) Err() error {
 	}
 }
 
-// readUntilDeadline reads the first row of a result, and the others after its deadline.
-func readUntilDeadline(db *gorm.DB) error {
+// interrupt lets the deadline pass while rows are open, and returns their error.
+func (d deadline) interrupt(rows *sql.Rows) error {
+	defer rows.Close()
+	close(d.done)
+	for rows.Err() == nil { // database/sql notices the deadline on another goroutine.
+		runtime.Gosched()
+	}
+	return rows.Err()
+}
+
+// readUntilDeadline is a loop over rows whose deadline passes after it has processed the first.
+func readUntilDeadline(db *gorm.DB, process func(*gorm.DB) error) error {
 	ctx := newDeadline(db)
 	rows, err := db.WithContext(ctx).Model(&customer{}).Rows()
 	if err != nil {
 		return err
 	}
-	defer rows.Close()
-	if !rows.Next() {
-		return errors.New("no rows")
-	}
-	ctx.pass()
-	for rows.Err() == nil { // database/sql notices the deadline on another goroutine.
-		runtime.Gosched()
-	}
-	return rows.Err()
+	rows.Next()
+	return errors.Join(process(db), ctx.interrupt(rows))
 }
 
 // logBuffer is the writer of GORM's logger.
