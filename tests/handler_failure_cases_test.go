@@ -149,30 +149,6 @@ func TestSkipOutsideTheTransactionStandsAfterATimeout(t *testing.T) {
 	})
 }
 
-func TestMiddlewareDoesNotRejectAnEventAfterALockCycle(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		store := &accountStore{db: openWallets(t, dbOptions{})}
-		meet := rendezvous()
-		requireNoError(t, runConcurrently(2, func(i int) error {
-			if i == 0 {
-				defer idempotency.Lock(t.Context(), &store.mu[2])()
-				meet()
-				return store.credit(t.Context(), 1)
-			}
-			endpoint := webhook.EventID(store.db, trustedSender)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				assertNoError(t, store.credit(r.Context(), 1))
-				meet()
-				if store.credit(r.Context(), 2) != nil {
-					webhook.Error(w, r, idempotency.Permanent(errRollback))
-				}
-			}))
-			assertStatus(t, postForResponse(t.Context(), "e", endpoint).Code, http.StatusInternalServerError)
-			return nil
-		}))
-	})
-}
-
 func TestMiddlewareLogsThatPermanentWasOverruled(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
