@@ -27,6 +27,9 @@ type call struct {
 	// response and handlerErr are what the handler produced, if it has run.
 	response   response
 	handlerErr error
+
+	// transientErr is the database's transient error that preceded handlerErr, if any.
+	transientErr error
 }
 
 // serve runs the handler for the first call with a key, and replays the stored response to its duplicates.
@@ -83,6 +86,7 @@ func (c *call) runHandler(tx *gorm.DB) error {
 	}
 	if err := c.handlerErr; err != nil {
 		c.handlerErr = markUnavailable(ctx, err)
+		c.transientErr = idempotency.TransientError(ctx, nil)
 		if failure := overrule(tx, err); failure != nil {
 			c.handlerErr = overruledError{error: failure, status: statusOf(c.handlerErr)}
 		}

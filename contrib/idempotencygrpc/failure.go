@@ -162,7 +162,11 @@ func (c *call) warnOfUnknownDeadline(ctx context.Context) {
 
 // logHandlerError logs a rollback. It omits the error's text, which may quote the request.
 func (c *call) logHandlerError(ctx context.Context) {
-	c.logFailure(ctx, statusOf(c.handlerErr).Code(), "rolled back because the handler returned an error")
+	cause := "rolled back because the handler returned an error"
+	if c.transientErr != nil {
+		cause += ", after: " + c.transientErr.Error()
+	}
+	c.logFailure(ctx, statusOf(c.handlerErr).Code(), cause)
 }
 
 func (c *call) logFailure(ctx context.Context, code codes.Code, cause string) {
