@@ -298,9 +298,10 @@ var timedOutReads = []fault{
 			defer tx.Exec("SET LOCAL statement_timeout = 0")
 			return c.store(tx).Raw(c.sql(slowRead)).Find(new([]int)).Error
 		},
-		overrules: afterTimedOutRead,
-		decision:  idempotency.Retry,
-		cause:     "statement timeout",
+		overrules:      afterTimedOutRead,
+		decision:       idempotency.Retry,
+		cause:          "statement timeout",
+		replacesErrors: true,
 	},
 }
 
@@ -347,7 +348,7 @@ var temporaryFailures = []fault{
 		occur:          (*cell).readUntilSessionEnds,
 		overrules:      afterTemporaryFailure,
 		replacesErrors: true,
-		cause:          "connection|conn closed|EOF|interrupted",
+		cause:          "connection|conn closed|EOF|broken pipe|interrupted",
 	},
 	{
 		name: "cycle of mutexes",

@@ -15,7 +15,8 @@ import (
 //   - A failure's cause is in the returned error, or in GORM's log at its default level, without the payload.
 func (c *cell) judge(outcome Outcome) {
 	c.t.Helper()
-	if c.seen == nil {
+	mayNotHaveStarted := c.fault.handlerTimeout > 0 // An enclosing handler has the same timeout. judgeCause proves that it expired.
+	if c.seen == nil && !mayNotHaveStarted {
 		c.t.Fatalf("the fault did not occur; got %s: %s", outcome.Decision, outcome.Text)
 	}
 	c.judgeEffects(outcome)
