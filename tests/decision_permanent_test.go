@@ -15,6 +15,18 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
+func TestPermanentErrorRollsBack(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		requireFailure(t, enter(db, "e", func(tx *gorm.DB) error {
+			return errors.Join(insertOrder(tx, "e"), idempotency.Permanent(errRollback))
+		}), idempotency.ErrPermanent)
+		assertKeyCount(t, db, "s", 0)
+		assertOrderCount(t, db, "e", 0)
+	})
+}
+
 func TestPermanentErrorOfAWebhookIsUnprocessable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -33,6 +45,24 @@ var errUnknownWallet = errors.New("unknown wallet")
 
 // finalErrors make a consumer stop retrying a message.
 var finalErrors = []error{idempotency.Permanent(errUnknownWallet), errors.Join(errUnknownWallet, idempotency.ErrSkip)}
+
+func TestPermanentDoesNotHideATemporaryFailure(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter entryPoint) {
+		db, _ := openLockedWallet(t, dbOptions{})
+		mustExec(t, db, testdb.Of(t).ShortLockWait)
+		for _, final := range finalErrors {
+			err := enter(db, "locked", func(tx *gorm.DB) error {
+				if err := tx.Exec("UPDATE wallets SET balance = 1 WHERE id = 1").Error; err != nil {
+					return final
+				}
+				return nil
+			})
+			assertDecision(t, err, idempotency.Pause)
+			assertError(t, err, errUnknownWallet)
+		}
+	}, testdb.RowLocks)
+}
 
 func TestPermanentDoesNotHideAShutdown(t *testing.T) {
 	t.Parallel()

@@ -60,7 +60,8 @@ func (t *Transaction) acquireWriteAccess(ctx context.Context, sub *Subtx, query 
 	if len(t.writers) > 0 {
 		w := &waiter{tx: tx, current: Current(), goroutine: goroutine.ID(), ready: make(chan struct{}, 1)}
 		err := t.wait(ctx, w)
-		if timeout := new(waitTimeoutError); errors.As(err, timeout) {
+		var timeout waitTimeoutError
+		if errors.As(err, &timeout) {
 			sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
 		}
 		if err != nil {

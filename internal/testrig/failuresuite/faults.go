@@ -172,6 +172,12 @@ var slowRead = map[string]string{
 	"sqlite":   "WITH RECURSIVE series (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM series WHERE n < 10000000) SELECT max(n) FROM series",
 }
 
+var slowReadWithArgument = map[string]string{
+	"postgres": slowRead["postgres"] + " WHERE $1::bigint = 1",
+	"mysql":    slowRead["mysql"] + ", ?",
+	"sqlite":   slowRead["sqlite"] + " WHERE ? = 1",
+}
+
 const shortTimeout = 20 * time.Millisecond
 
 // timedOutReads look like a missing row to a careless handler.
@@ -276,15 +282,12 @@ var timedOutReads = []fault{
 		decision:  idempotency.Retry,
 	},
 	{
-		name: "deadline during a read on Tx",
+		name: "deadline during a statement on Tx",
 		occur: func(c *cell, tx *gorm.DB) error {
 			return onSQLTx(tx, func(raw *sql.Tx) error {
 				ctx := newDeadline(tx)
-				rows, err := raw.QueryContext(ctx, "SELECT id FROM customers")
-				if err != nil {
-					return err
-				}
-				return ctx.interrupt(rows)
+				_, err := raw.ExecContext(ctx, c.sql(slowReadWithArgument), expiringArgument{expire: ctx.pass})
+				return err
 			})
 		},
 		overrules:      afterTimedOutRead,

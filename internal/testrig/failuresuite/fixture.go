@@ -4,7 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"database/sql"
-	"errors"
+	"database/sql/driver"
 	"fmt"
 	"runtime"
 	"strings"
@@ -221,15 +221,17 @@ func expired(db *gorm.DB) *gorm.DB {
 	return db.WithContext(ctx)
 }
 
-// deadline is a context whose deadline passes in interrupt.
+// deadline is a context whose deadline passes when pass is called.
 type deadline struct {
 	context.Context
 
 	done chan struct{}
+	pass func()
 }
 
 func newDeadline(db *gorm.DB) deadline {
-	return deadline{Context: db.Statement.Context, done: make(chan struct{})}
+	done := make(chan struct{})
+	return deadline{Context: db.Statement.Context, done: done, pass: sync.OnceFunc(func() { close(done) })}
 }
 
 func (d deadline) Done() <-chan struct{} { return d.done }
@@ -243,14 +245,12 @@ func (d deadline) Err() error {
 	}
 }
 
-// interrupt lets the deadline pass while rows are open, and returns their error.
-func (d deadline) interrupt(rows *sql.Rows) error {
-	defer rows.Close()
-	close(d.done)
-	for rows.Err() == nil { // database/sql notices the deadline on another goroutine.
-		runtime.Gosched()
-	}
-	return rows.Err()
+// expiringArgument lets a deadline pass when the driver reads it, which is after database/sql has accepted the statement.
+type expiringArgument struct{ expire func() }
+
+func (a expiringArgument) Value() (driver.Value, error) {
+	a.expire()
+	return int64(1), nil
 }
 
 // readUntilDeadline is a loop over rows whose deadline passes after it has processed the first.
@@ -260,8 +260,16 @@ func readUntilDeadline(db *gorm.DB, process func(*gorm.DB) error) error {
 	if err != nil {
 		return err
 	}
+	defer rows.Close()
 	rows.Next()
-	return errors.Join(process(db), ctx.interrupt(rows))
+	if err := process(db); err != nil {
+		return err
+	}
+	ctx.pass()
+	for rows.Err() == nil { // database/sql notices the deadline on another goroutine.
+		runtime.Gosched()
+	}
+	return rows.Err()
 }
 
 // logBuffer is the writer of GORM's logger.
