@@ -19,7 +19,8 @@ import (
 
 // This file has the scenarios of a store that caches wallet 1, and takes no context.
 
-// Cache is an application's existing cache. It drops a load that a change has overtaken.
+// Cache is an application's existing cache. It drops a load that a change has overtaken, because that race does not
+// depend on adoption, and would hide the ones that do.
 type Cache struct {
 	mu      sync.Mutex
 	wallets map[uint]Wallet

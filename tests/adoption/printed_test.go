@@ -103,7 +103,7 @@ func addEntry(gormDB *gorm.DB, walletID uint, amount int64) error {
 	})
 }
 
-// sendReceipt sends after the commit of the handler that calls it. Outside a handler, it sends immediately.
+// sendReceipt sends after the handler's commit. Outside a handler, it sends immediately, so call it after any transaction.
 func sendReceipt(ctx context.Context, mailer Mailer, orderID string) error {
 	return idempotency.OnCommit(ctx, func(ctx context.Context) {
 		if err := mailer.Send(ctx, orderID); err != nil { // or submit a job
@@ -118,8 +118,9 @@ type WalletStore struct {
 }
 
 func (s *WalletStore) Get(id uint) (Wallet, error) {
-	if idempotency.InHandler(context.Background()) {
-		return s.load(id) // Neither read nor fill the cache.
+	_, inTransaction := s.db.Statement.ConnPool.(gorm.TxCommitter)
+	if inTransaction || idempotency.InHandler(context.Background()) {
+		return s.load(id)
 	}
 	return s.cache.GetOrLoad(id, s.load)
 }
@@ -130,13 +131,25 @@ func (s *WalletStore) load(id uint) (wallet Wallet, err error) {
 }
 
 func (s *WalletStore) Credit(id uint, amount int64) error {
+	if err := credit(s.db, id, amount); err != nil {
+		return err
+	}
+	return s.forget(id)
+}
+
+func (s *WalletStore) forget(id uint) error {
+	return idempotency.OnCommit(context.Background(), func(context.Context) { s.cache.Delete(id) })
+}
+
+// Transaction groups calls that change one wallet.
+func (s *WalletStore) Transaction(id uint, calls func(*WalletStore) error) error {
 	err := s.db.Transaction(func(tx *gorm.DB) error {
-		return credit(tx, id, amount) // your writes
+		return calls(&WalletStore{db: tx, cache: s.cache})
 	})
 	if err != nil {
 		return err
 	}
-	return idempotency.OnCommit(context.Background(), func(context.Context) { s.cache.Delete(id) })
+	return s.forget(id) // again, after the commit
 }
 
 // replay is what the handler returns after it has found a finished request in your table.
