@@ -1,12 +1,15 @@
 # Alert rules for the gauges of idempotencyotel.ObserveTable, and for the textfile recipe in README.md.
 #
-# "without (instance, pod)" makes one alert of the processes that observe the same database. If you observe several
-# databases, distinguish them with a label.
+# The labels job, namespace and database identify a database, and each is optional. The rules drop the other labels of a
+# process, because a deploy can change them. Each condition is checked per process, so a healthy one hides no other.
+#
+# If several databases share a job and a namespace, give each its own value of the label "database". Or add your own
+# label to every list of labels below. Otherwise they share their alerts: see "Several databases" in README.md.
 groups:
   - name: idempotency-events
     rules:
       - alert: IdempotencyDeadLetters
-        expr: max without (instance, pod) (idempotency_dead_letters) > 0
+        expr: max by (job, namespace, database, source) (idempotency_dead_letters) > 0
         labels:
           severity: warning
         annotations:
@@ -15,7 +18,7 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#dead-letters
 
       - alert: IdempotencyInboxStalled
-        expr: max without (instance, pod) (idempotency_inbox_lag_seconds) > 5 * 60
+        expr: max by (job, namespace, database, source) (idempotency_inbox_lag_seconds) > 5 * 60
         for: 5m
         labels:
           severity: warning
@@ -27,7 +30,7 @@ groups:
       # By default, a message is retried for two and a half days before it becomes a dead letter. A dead letter that you
       # retry keeps its age, so "for" gives the workers time to process it.
       - alert: IdempotencyMessageKeepsFailing
-        expr: max without (instance, pod) (idempotency_oldest_pending_seconds > 60 * 60 and idempotency_retrying_messages > 0)
+        expr: max by (job, namespace, database, source) (idempotency_oldest_pending_seconds > 60 * 60 and idempotency_retrying_messages > 0)
         for: 15m
         labels:
           severity: warning
@@ -39,7 +42,7 @@ groups:
       # The hour allows for the provider's own retries. Lower it for a provider that never retries.
       # An API's clients may never retry a rejection: exclude their sources, as in {source!="http"}.
       - alert: IdempotencyUnresolvedFailures
-        expr: max without (instance, pod) (idempotency_oldest_failure_seconds) > 60 * 60
+        expr: max by (job, namespace, database, source) (idempotency_oldest_failure_seconds) > 60 * 60
         labels:
           severity: warning
         annotations:
@@ -52,12 +55,14 @@ groups:
       # The oldest key of a new source is younger than the horizon too, but stays the oldest. So the second condition
       # requires that a key has gone: one that was seen in the last two days would now be older than the oldest. The hour
       # allows for the delay between an inspection and its scrape.
+      # An age of 0 means no keys. It is ignored, because a normal sweep deletes the last key of a retired source.
       - alert: IdempotencyKeysDeletedEarly
         expr: >-
-          max without (instance, pod) (idempotency_oldest_key_seconds) < max without (instance, pod) (idempotency_retry_horizon_seconds)
-          and
-          max_over_time((max without (instance, pod) (idempotency_oldest_key_seconds > 0) - time())[2d:1m]) + time()
-            > max without (instance, pod) (idempotency_oldest_key_seconds) + 60 * 60
+          max by (job, namespace, database, source) (
+            (0 < idempotency_oldest_key_seconds < idempotency_retry_horizon_seconds)
+            < on (job, namespace, database, source) group_left ()
+            max_over_time((max by (job, namespace, database, source) (idempotency_oldest_key_seconds > 0) - time())[2d:1m]) + time() - 60 * 60
+          )
         labels:
           severity: critical
         annotations:
@@ -71,7 +76,7 @@ groups:
     rules:
       - alert: IdempotencyCritical
         expr: >-
-          max without (instance, pod) (
+          max by (job, namespace, database, check) (
             idempotency_findings{check=~"schema|inbox-schema|privileges|deleted-early|outside-group"}
             or idempotency_finding{severity="critical"}
           ) > 0
@@ -84,7 +89,7 @@ groups:
 
       - alert: IdempotencyWarning
         expr: >-
-          max without (instance, pod) (
+          max by (job, namespace, database, check) (
             idempotency_findings{check!~"schema|inbox-schema|privileges|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox"}
             or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox"}
           ) > 0
@@ -99,8 +104,16 @@ groups:
   # While one of these fires, some of the rules above cannot.
   - name: idempotency-monitoring
     rules:
+      # Either no database reports, or one that reported in the last day has stopped. "up" excludes a job or a namespace
+      # that was removed, or scaled to zero.
       - alert: IdempotencyMetricsAbsent
-        expr: absent(idempotency_findings) and absent(idempotency_keys)
+        expr: >-
+          (absent(idempotency_findings) and absent(idempotency_keys))
+          or on () (
+            group by (job, namespace, database) (last_over_time(idempotency_findings[1d]) or last_over_time(idempotency_keys[1d]))
+            unless group by (job, namespace, database) (idempotency_findings or idempotency_keys)
+            and on (job, namespace) up
+          )
         for: 15m
         labels:
           severity: warning
@@ -110,7 +123,7 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#missing-metrics
 
       - alert: IdempotencyInboxUnreadable
-        expr: max without (instance, pod) (idempotency_inbox_readable) == 0
+        expr: min by (job, namespace, database) (idempotency_inbox_readable) == 0
         for: 15m
         labels:
           severity: warning
@@ -120,7 +133,7 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#inbox-table
 
       - alert: IdempotencyFailuresUnreadable
-        expr: max without (instance, pod) (idempotency_failures_readable) == 0
+        expr: min by (job, namespace, database) (idempotency_failures_readable) == 0
         for: 15m
         labels:
           severity: warning
@@ -130,7 +143,7 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#failures-table
 
       - alert: IdempotencyOldestKeyUnreadable
-        expr: max without (instance, pod) (idempotency_retry_horizon_seconds) unless max without (instance, pod) (idempotency_oldest_key_seconds)
+        expr: max by (job, namespace, database, source) (idempotency_retry_horizon_seconds unless idempotency_oldest_key_seconds)
         for: 15m
         labels:
           severity: warning
@@ -141,7 +154,7 @@ groups:
 
       # Only for the recipe: node_exporter keeps serving a file that is no longer updated.
       - alert: IdempotencyDoctorStopped
-        expr: time() - max without (instance, pod) (node_textfile_mtime_seconds{file=~".*keys.prom"}) > 15 * 60
+        expr: time() - min by (job, namespace, database, file) (node_textfile_mtime_seconds{file=~".*keys.prom"}) > 15 * 60
         labels:
           severity: warning
         annotations:

@@ -244,7 +244,7 @@ func TestDashboardShowsTheBacklog(t *testing.T) {
 		var queries []query
 		for _, panel := range readPanels(t) {
 			for i, value := range want[panel.Title] {
-				expr := strings.ReplaceAll(panel.Targets[i].Expr, "$source", "github")
+				expr := withVariables(panel.Targets[i].Expr, "$source", "github")
 				if panel.FieldConfig.Defaults.Unit == "s" {
 					expr = "round(" + expr + " / 3600)"
 				}
@@ -329,15 +329,15 @@ func evaluateChange(t *testing.T, origin, before, after string, queries ...query
 	for i := range queries {
 		queries[i].At = evaluationTime.String()
 	}
-	if output, err := runPromtool(t, time.Minute, input, queries); err != nil {
+	if output, err := runPromtool(t, "alerts.yml", time.Minute, input, queries); err != nil {
 		t.Errorf("with the metrics of %s: %v\n%s\n%s", origin, err, output, after)
 	}
 }
 
-// runPromtool evaluates alerts.yml after each sample of the input, and checks the queries.
-func runPromtool(t *testing.T, interval time.Duration, input []series, queries []query) ([]byte, error) {
+// runPromtool evaluates a file of rules after each sample of the input, and checks the queries.
+func runPromtool(t *testing.T, ruleFile string, interval time.Duration, input []series, queries []query) ([]byte, error) {
 	t.Helper()
-	rules, err := filepath.Abs("alerts.yml")
+	rules, err := filepath.Abs(ruleFile)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -29,6 +30,14 @@ func from(claimedAt, now time.Duration) time.Duration { return max(now-claimedAt
 // steadyAge is the age of the oldest key if sweeps delete the keys after 30 days, once an hour.
 func steadyAge(now time.Duration) time.Duration { return 30*day + now%time.Hour }
 
+// truncatedAge is the age of the oldest key of a busy source, if the table is emptied after an hour.
+func truncatedAge(now time.Duration) time.Duration {
+	if now < time.Hour {
+		return steadyAge(now)
+	}
+	return from(time.Hour, now)
+}
+
 var histories = map[string]history{
 	"a nightly job deletes the keys after a day": {
 		ageAt:  func(now time.Duration) time.Duration { return day + now%day },
@@ -40,12 +49,7 @@ var histories = map[string]history{
 		fires: []time.Duration{70 * time.Minute, day, 4 * day},
 	},
 	"TRUNCATE": {
-		ageAt: func(now time.Duration) time.Duration {
-			if now < time.Hour {
-				return steadyAge(now)
-			}
-			return from(time.Hour, now)
-		},
+		ageAt:  truncatedAge,
 		silent: []time.Duration{50 * time.Minute, 4 * day},
 		fires:  []time.Duration{70 * time.Minute, 2 * day},
 	},
@@ -56,7 +60,26 @@ var histories = map[string]history{
 			}
 			return 0
 		},
-		fires: []time.Duration{70 * time.Minute, 2 * day},
+		silent: []time.Duration{70 * time.Minute, 2 * day}, // The gauge is the same as for a retired source.
+	},
+	"TRUNCATE, and the next event a day later": {
+		ageAt: func(now time.Duration) time.Duration {
+			if now < time.Hour {
+				return steadyAge(now)
+			}
+			return from(day, now)
+		},
+		silent: []time.Duration{23 * time.Hour},
+		fires:  []time.Duration{day + 10*time.Minute, 2 * day},
+	},
+	"a sweep deletes the last key of a retired source": {
+		ageAt: func(now time.Duration) time.Duration {
+			if now < day {
+				return 29*day + now
+			}
+			return 0
+		},
+		silent: []time.Duration{day + 10*time.Minute, 2 * day},
 	},
 	"a new source": {
 		ageAt:  func(now time.Duration) time.Duration { return from(5*time.Hour, now) },
@@ -80,13 +103,7 @@ func TestAlertForKeysThatAreDeletedTooEarly(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			lagging := func(now time.Duration) time.Duration { return max(h.ageAt(now)-90*time.Second, 0) }
-			constant := func(time.Duration) time.Duration { return horizon }
-			input := []series{
-				sampled(`idempotency_oldest_key_seconds{source="stripe",pod="a"}`, 0, deploy, h.ageAt),
-				sampled(`idempotency_retry_horizon_seconds{source="stripe",pod="a"}`, 0, deploy, constant),
-				sampled(`idempotency_oldest_key_seconds{source="stripe",pod="b"}`, deploy, 4*day, lagging),
-				sampled(`idempotency_retry_horizon_seconds{source="stripe",pod="b"}`, deploy, 4*day, constant),
-			}
+			input := slices.Concat(keysOf(pod(production, 1), 0, deploy, h.ageAt), keysOf(pod(production, 2), deploy, 4*day, lagging))
 
 			const firing = `count by (source) (ALERTS{alertname="IdempotencyKeysDeletedEarly",alertstate="firing"})`
 			var queries []query
@@ -100,10 +117,134 @@ func TestAlertForKeysThatAreDeletedTooEarly(t *testing.T) {
 			if len(h.fires) == 0 {
 				queries = append(queries, query{Expr: everFired, At: (4 * day).String()})
 			}
-			if output, err := runPromtool(t, 5*time.Minute, input, queries); err != nil {
+			if output, err := runPromtool(t, "alerts.yml", 5*time.Minute, input, queries); err != nil {
 				t.Errorf("%v\n%s", err, output)
 			}
 		})
+	}
+}
+
+// The alert is one series, which fires at every evaluation from the first time to the last.
+func TestAlertForDeletedKeysSurvivesDeploys(t *testing.T) {
+	t.Parallel()
+	const end = 4 * time.Hour
+	nightly := func(now time.Duration) time.Duration { return day + now%day }
+	var dailyDeploys []series
+	for i := range 4 {
+		start := time.Duration(i)*day - 12*time.Hour
+		dailyDeploys = append(dailyDeploys, keysOf(pod(production, i), start, start+day, nightly)...)
+	}
+	tests := map[string]struct {
+		input       []series
+		first, last time.Duration
+	}{
+		"TRUNCATE during a rolling deploy": {
+			input: slices.Concat(
+				keysOf(pod(production, 1), 0, 70*time.Minute, truncatedAge),
+				keysOf(pod(production, 2), 65*time.Minute, end, truncatedAge),
+			),
+			first: 65 * time.Minute,
+			last:  end,
+		},
+		"an empty restore with a redeploy": {
+			input: slices.Concat(
+				keysOf(pod(production, 1), 0, 30*time.Minute, truncatedAge),
+				keysOf(pod(production, 2), 2*time.Hour, end, truncatedAge),
+			),
+			first: 2 * time.Hour,
+			last:  end,
+		},
+		"a nightly job with daily deploys": {input: dailyDeploys, first: day, last: 3 * day},
+	}
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			evaluations := query{
+				Expr: `count_over_time(ALERTS{alertname="IdempotencyKeysDeletedEarly"}[4d])`,
+				At:   test.last.String(),
+				Want: []sample{{
+					Labels: `{alertname="IdempotencyKeysDeletedEarly",alertstate="firing",severity="critical",source="stripe",` + production + `}`,
+					Value:  float64((test.last-test.first)/(5*time.Minute) + 1),
+				}},
+			}
+			if output, err := runPromtool(t, "alerts.yml", 5*time.Minute, test.input, []query{evaluations}); err != nil {
+				t.Errorf("%v\n%s", err, output)
+			}
+		})
+	}
+}
+
+// One database has lost its keys during a deploy. The others are healthy, new and idle, and have the same source.
+func TestAlertForDeletedKeysTellsDatabasesApart(t *testing.T) {
+	t.Parallel()
+	const end = 3 * time.Hour
+	tests := map[string]struct {
+		labels string // The verb is the database's name.
+		rules  string
+	}{
+		"by namespace":      {labels: `job="shop",namespace=%q`, rules: "alerts.yml"},
+		"by job":            {labels: `job=%q`, rules: "alerts.yml"},
+		"by database":       {labels: production + `,database=%q`, rules: "alerts.yml"},
+		"by an added label": {labels: production + `,cluster=%q`, rules: rulesWithCluster(t)},
+	}
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			of := func(database string) string { return fmt.Sprintf(test.labels, database) }
+			input := slices.Concat(
+				keysOf(pod(of("emptied"), 1), 0, time.Hour, truncatedAge),
+				keysOf(pod(of("emptied"), 2), time.Hour, end, truncatedAge),
+				keysOf(pod(of("healthy"), 1), 0, end, steadyAge),
+				keysOf(pod(of("new"), 1), 0, end, func(now time.Duration) time.Duration { return now }),
+				keysOf(pod(of("idle"), 1), 0, end, func(time.Duration) time.Duration { return 0 }),
+				exported(production, 0, end, inspected),
+			)
+			want := firingAt(end, `alertname="IdempotencyKeysDeletedEarly",source="stripe",`+of("emptied"))
+			if output, err := runPromtool(t, test.rules, 5*time.Minute, input, []query{want}); err != nil {
+				t.Errorf("%v\n%s", err, output)
+			}
+		})
+	}
+}
+
+// If only an unknown label tells two databases apart, they share the alert. README.md describes the false one.
+func TestAlertForDeletedKeysIsNotHiddenByAnotherDatabase(t *testing.T) {
+	t.Parallel()
+	const end = 3 * time.Hour
+	young := func(now time.Duration) time.Duration { return now }
+	empty := func(time.Duration) time.Duration { return 0 }
+	fires := firingAt(end, `alertname="IdempotencyKeysDeletedEarly",source="stripe",`+production)
+	tests := map[string]struct {
+		first, second func(time.Duration) time.Duration
+		want          query
+	}{
+		"emptied and healthy": {first: truncatedAge, second: steadyAge, want: fires},
+		"emptied and idle":    {first: truncatedAge, second: empty, want: fires},
+		"new and healthy":     {first: young, second: steadyAge, want: fires},
+		"new and idle":        {first: young, second: empty, want: firingAt(end)},
+		"idle and healthy":    {first: empty, second: steadyAge, want: firingAt(end)},
+	}
+	for name, test := range tests {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			input := slices.Concat(
+				keysOf(production+`,shard="1"`, 0, end, test.first),
+				keysOf(production+`,shard="2"`, 0, end, test.second),
+				exported(production, 0, end, inspected),
+			)
+			if output, err := runPromtool(t, "alerts.yml", 5*time.Minute, input, []query{test.want}); err != nil {
+				t.Errorf("%v\n%s", err, output)
+			}
+		})
+	}
+}
+
+// keysOf returns the gauges that a process exports for the source "stripe" from start to end.
+func keysOf(labels string, start, end time.Duration, ageAt func(time.Duration) time.Duration) []series {
+	constant := func(time.Duration) time.Duration { return horizon }
+	return []series{
+		sampled(`idempotency_oldest_key_seconds{source="stripe",`+labels+`}`, start, end, ageAt),
+		sampled(`idempotency_retry_horizon_seconds{source="stripe",`+labels+`}`, start, end, constant),
 	}
 }
 

@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -59,7 +60,7 @@ func TestDashboardHasData(t *testing.T) {
 	go func() { _ = sweeper.Run(ctx) }()
 
 	awaitData := func(title, expr string) {
-		query := strings.NewReplacer("$source", ".*", "$__rate_interval", "5s").Replace(expr)
+		query := withVariables(expr, "$__rate_interval", "5s")
 		for result := ""; !strings.Contains(result, `"value":[`); result = runQuery(query) {
 			if ctx.Err() != nil {
 				t.Fatalf("%s: %s returned %s, want data", title, query, result)
@@ -73,6 +74,13 @@ func TestDashboardHasData(t *testing.T) {
 		}
 	}
 	awaitData("Postponed events", `idempotency_delivery_duration_seconds_count{source="orders", outcome="postponed"}`)
+}
+
+// withVariables replaces the dashboard's variables in a query. The selection has pairs of a variable and its value. The
+// other variables select everything.
+func withVariables(expr string, selection ...string) string {
+	all := []string{"$job", ".*", "$namespace", ".*", "$database", ".*", "$source", ".*"}
+	return strings.NewReplacer(slices.Concat(selection, all)...).Replace(expr)
 }
 
 type panel struct {
