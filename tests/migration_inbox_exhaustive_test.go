@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
@@ -85,6 +86,66 @@ func TestValidateRejectsAnUnusableInbox(t *testing.T) {
 			i.exec("DROP TABLE idempotency_goose_version_inbox")
 		}
 	})
+}
+
+// REINDEX CONCURRENTLY builds an invalid copy of each index, which remains if it is cancelled.
+func TestInboxIsUsableDuringAndAfterACancelledReindex(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	// A writer stops the command before it has built the first copy, and a reader before it drops the first original.
+	for name, blocker := range map[string]string{
+		"writer": "LOCK idempotency_keys_inbox IN ROW EXCLUSIVE MODE",
+		"reader": "LOCK idempotency_keys_inbox IN ACCESS SHARE MODE",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			i := newInstallation(t)
+			requireNoError(t, i.library().up())
+			release := i.hold(blocker)
+			reindexed := make(chan error, 1)
+			go func() {
+				_, err := i.pool.ExecContext(t.Context(), "REINDEX TABLE CONCURRENTLY idempotency_keys_inbox")
+				reindexed <- err
+			}()
+			const waitingReindex = "pg_stat_activity WHERE datname = current_database() AND query LIKE 'REINDEX%' AND wait_event = 'virtualxid'"
+			eventually(t, "REINDEX waits", func() bool { return i.count(waitingReindex) == 1 })
+			i.assertUsableInboxWithInvalidKey()
+
+			i.exec("SELECT pg_cancel_backend(pid) FROM " + waitingReindex)
+			assertMentions(t, <-reindexed, "canceling statement")
+			release()
+			i.assertUsableInboxWithInvalidKey()
+			i.exec(insertInboxRow)
+
+			i.exec("UPDATE pg_index SET indisvalid = false WHERE indrelid = 'idempotency_keys_inbox'::regclass AND indisunique")
+			assertMentions(t, migrations.Validate(t.Context(), i.pool, migrations.WithInbox()), "it must have the primary key")
+		})
+	}
+}
+
+func (i installation) assertUsableInboxWithInvalidKey() {
+	i.t.Helper()
+	i.assertCount("pg_index WHERE indrelid = 'idempotency_keys_inbox'::regclass AND indisunique AND NOT indisvalid", 1)
+	assertNoError(i.t, migrations.Validate(i.t.Context(), i.pool, migrations.WithInbox()))
+	assertNoError(i.t, i.library().up())
+
+	db := openDB(i.t, dbOptions{dsn: i.dsn})
+	report, err := doctor.Inspect(i.t.Context(), db)
+	requireNoError(i.t, err)
+	if len(report.Findings) > 0 {
+		i.t.Errorf("got the findings %+v, want none", report.Findings)
+	}
+}
+
+// PostgreSQL can still enforce a unique index that is invalid.
+func TestInvalidUniqueIndexOnTheInboxIsRejected(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	i := newInstallation(t)
+	requireNoError(t, i.library().up())
+	i.exec("CREATE UNIQUE INDEX one_per_event ON idempotency_keys_inbox (event_id, source)")
+	i.exec("UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'one_per_event'::regclass")
+	assertMentions(t, migrations.Validate(t.Context(), i.pool, migrations.WithInbox()), "no other unique index")
 }
 
 // inboxVersionRows counts the inbox's migrations, and goose's version 0.

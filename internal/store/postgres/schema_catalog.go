@@ -88,12 +88,13 @@ FROM pg_catalog.pg_class t, LATERAL (VALUES
 ) AS steps (step, verb, object)
 WHERE t.oid = {table} AND object IS NOT NULL ORDER BY step`
 
-// inboxProblemsTemplate evaluates each entry to a message, or to NULL if there is no problem.
+// inboxProblemsTemplate evaluates each entry to a message, or to NULL if there is no problem. The primary key may
+// have invalid copies, because REINDEX CONCURRENTLY makes one.
 const inboxProblemsTemplate = `
 WITH t AS (SELECT oid, relkind, relpersistence, relnamespace FROM pg_catalog.pg_class WHERE oid = {inbox}),
 ` + policyCTE + `,
 unique_index AS (
-  SELECT indisvalid AND indimmediate AND indpred IS NULL AND indnkeyatts = 3
+  SELECT indisvalid, indimmediate AND indpred IS NULL AND indnkeyatts = 3
     AND 3 = (SELECT count(*) FROM pg_catalog.pg_attribute
              WHERE attrelid = t.oid AND attnum = ANY ((indkey::int2[])[0:2]) AND attname IN ('event_id', 'source', 'body_hash'))
     AND NOT EXISTS (SELECT FROM pg_catalog.pg_collation l WHERE l.oid = ANY (indcollation) AND NOT collisdeterministic) AS is_key
@@ -109,7 +110,7 @@ SELECT message FROM t, LATERAL (VALUES
   (CASE WHEN ` + hidesRows + `
     THEN format('row-level security hides messages from the role %1$I, so they would never be processed: '
       'run CREATE POLICY … TO %1$I USING (true), for that role only', current_user) END),
-  (CASE WHEN (SELECT bool_and(is_key) FROM unique_index) IS NOT TRUE THEN '` + store.InboxKeyProblem + `' END),
+  (CASE WHEN (SELECT bool_and(is_key) AND bool_or(indisvalid) FROM unique_index) IS NOT TRUE THEN '` + store.InboxKeyProblem + `' END),
   ('it has rules, which can drop or alter a message: run DROP RULE ' || (SELECT string_agg(rulename, ', ' ORDER BY rulename)
     FROM pg_catalog.pg_rewrite WHERE t.relkind = 'r' AND ev_class = t.oid AND ev_enabled IN ('O', 'A'))),
   (CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = t.oid AND tgenabled IN ('O', 'A')
