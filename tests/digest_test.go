@@ -86,20 +86,27 @@ func TestDigestDeterminesPayloadEquality(t *testing.T) {
 // keys into mismatches nor accepts changed payloads. The error names the event and the digest, but not the payload.
 func TestChangingDigestKeepsExistingKeysValid(t *testing.T) {
 	t.Parallel()
+	sizeDigest := idempotency.Digest{Name: "size", Sum: sumByLength}
 	testdb.Each(t, func(t *testing.T) {
 		schemes := []idempotency.Digest{
 			idempotency.SHA256(),
 			idempotency.JSONDigest(),
 			idempotency.JSONDigest("/b", "/a~1<", "/é"),
 			lengthDigest,
+			lengthDigest.WithQuery(),
+			sizeDigest.WithQuery(),
 		}
 		// A custom digest stays known as long as any source uses it.
-		known := sourceConfigs{"another": {Digest: lengthDigest}}
+		known := sourceConfigs{"another": {Digest: lengthDigest}, "api": {Digest: sizeDigest.WithQuery()}}
 		dsn := testdb.Of(t).DSN(t)
+		var upgrades []*gorm.DB
+		for _, after := range schemes {
+			upgrades = append(upgrades, openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: after, Sources: known}}))
+		}
 		for from, before := range schemes {
+			old := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: before}})
 			for to, after := range schemes {
-				old := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: before}})
-				upgraded := openDB(t, dbOptions{dsn: dsn, config: pluginConfig{Digest: after, Sources: known}})
+				upgraded := upgrades[to]
 				id := fmt.Sprint(from, to)
 				claimed, err := idempotency.Do(old, "s", id, []byte(`{"a":1}`), noopHandler)
 				requireNoError(t, err)
@@ -156,6 +163,46 @@ func TestStoredDigest(t *testing.T) {
 			key, err := idempotency.Lookup(t.Context(), db, source, "e")
 			if err != nil || string(key.PayloadDigest) != want {
 				t.Errorf("%s: got %+v, %v; want %q", source, key, err, want)
+			}
+		}
+	})
+}
+
+func TestStoredDigestWithQuery(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: pluginConfig{Sources: sourceConfigs{
+			"json": {Digest: idempotency.JSONDigest().WithQuery()},
+			"zero": {Digest: idempotency.Digest{}.WithQuery()},
+		}}})
+		bodySum := sha256.Sum256([]byte(`{"c":1}`))
+		sum := sha256.Sum256(append([]byte("a=1"), bodySum[:]...))
+		for source, name := range map[string]string{"json": "query+json[]", "zero": "query+sha256"} {
+			_, err := idempotency.Do(db, source, "e", []byte("a=1\n"+`{"c":1}`), noopHandler)
+			requireNoError(t, err)
+			key, err := idempotency.Lookup(t.Context(), db, source, "e")
+			if want := name + ":" + string(sum[:]); err != nil || string(key.PayloadDigest) != want {
+				t.Errorf("%s: got %+v, %v; want %q", source, key, err, want)
+			}
+		}
+	})
+}
+
+func TestInvalidDigestWithQueryIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for reason, digest := range map[string]idempotency.Digest{
+			"sent_at":         idempotency.JSONDigest("sent_at").WithQuery(),
+			"no Sum function": idempotency.Digest{Name: "mine"}.WithQuery(),
+		} {
+			useErr := openOffline(t).Use(idempotency.New(pluginConfig{Digest: digest}))
+			_, callErr := idempotency.Do(db, "s", "e", nil, mustNotRun(t), idempotency.WithDigest(digest))
+			for _, err := range []error{useErr, callErr} {
+				var configErr *idempotency.ConfigError
+				if !errors.As(err, &configErr) || !strings.Contains(configErr.Reason, reason) {
+					t.Errorf("got %v, want a ConfigError that mentions %q", err, reason)
+				}
 			}
 		}
 	})
