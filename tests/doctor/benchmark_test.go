@@ -12,7 +12,7 @@ import (
 // keysPerDay makes 3 million keys in a retention of 30 days.
 const keysPerDay = 100_000
 
-// BenchmarkInspect measures an inspection of a large table, without retry horizons and with those of five sources. Run it
+// BenchmarkInspect measures an inspection of a large table, without retry horizons and with those of all seven sources. Run it
 // with -benchtime 5x.
 func BenchmarkInspect(b *testing.B) {
 	for _, view := range testdb.All(b) {
@@ -28,7 +28,7 @@ func BenchmarkInspect(b *testing.B) {
 		for daysAgo := 30; daysAgo > 0; daysAgo -= 6 {
 			table.addDays(daysAgo, daysAgo-6)
 			table.analyze()
-			table.deleteKeys("claimed_at < " + table.daysAgo(fmt.Sprint(daysAgo+24)))
+			table.deleteKeys("expires_at < " + table.daysAgo(fmt.Sprint(daysAgo-6)))
 		}
 		table.measure(b, "aged")
 
@@ -40,10 +40,17 @@ func BenchmarkInspect(b *testing.B) {
 
 		table.deleteKeys("source = 'github' AND claimed_at < " + table.daysAgo("1"))
 		table.measure(b, "deleted early")
+
+		table.analyze()
+		table.measure(b, "vacuumed")
 	}
 }
 
-// largeTable has two busy sources, "stripe" and "github", and the source "rare" with one key per day.
+// regularSources is an expression for the source of a day's nth key. "stripe" and "github" are busy, "nightly" has half
+// of the keys in the last six hours, "longer" has a retention of 90 days, and "rare" has one key per day.
+const regularSources = `CASE WHEN n = 0 THEN 'rare' WHEN n % 100 = 1 THEN 'longer' WHEN n >= 75000 AND n % 2 = 0 THEN 'nightly'
+	WHEN n % 3 = 0 THEN 'github' ELSE 'stripe' END`
+
 type largeTable struct {
 	t   testing.TB
 	dsn string
@@ -73,17 +80,18 @@ func (l largeTable) daysAgo(days string) string {
 
 func (l largeTable) addDays(fromDaysAgo, toDaysAgo int) {
 	for daysAgo := fromDaysAgo; daysAgo > toDaysAgo; daysAgo-- {
-		l.addDay("CASE WHEN n = 0 THEN 'rare' WHEN n % 3 = 0 THEN 'github' ELSE 'stripe' END", daysAgo)
+		l.addDay(regularSources, daysAgo)
 	}
 }
 
 // addDay inserts keysPerDay keys with random IDs. source is an expression.
 func (l largeTable) addDay(source string, daysAgo int) {
 	age := fmt.Sprintf("%d - n * %f", daysAgo, 1.0/keysPerDay)
+	retention := "CASE " + source + " WHEN 'longer' THEN 90 ELSE 30 END"
 	id := l.choose("md5(random()::text)", "MD5(UUID())", "hex(randomblob(16))")
 	digest := l.choose("sha256('')", "UNHEX(SHA2('', 256))", "zeroblob(32)")
 	testsql.Exec(l.t, l.dsn, fmt.Sprintf(`INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
-		SELECT %[1]s, %[2]s, %[3]s, %[4]s, %[4]s, %[5]s FROM numbers`, source, id, digest, l.daysAgo(age), l.daysAgo(age+" - 30")))
+		SELECT %[1]s, %[2]s, %[3]s, %[4]s, %[4]s, %[5]s FROM numbers`, source, id, digest, l.daysAgo(age), l.daysAgo(age+" - "+retention)))
 }
 
 func (l largeTable) deleteKeys(condition string) {
@@ -96,7 +104,7 @@ func (l largeTable) analyze() {
 
 func (l largeTable) measure(b *testing.B, state string) {
 	b.Helper()
-	for _, sources := range [][]string{nil, {"stripe", "github", "rare", "late", "unused"}} {
+	for _, sources := range [][]string{nil, {"stripe", "github", "nightly", "longer", "rare", "late", "unused"}} {
 		db := openWithHorizons(l.t, l.dsn, sources...)
 		b.Run(fmt.Sprintf("%s/%s/%d horizons", db.Name(), state, len(sources)), func(b *testing.B) {
 			for b.Loop() {

@@ -17,7 +17,6 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
@@ -100,7 +99,7 @@ func throughJSON(t *testing.T, report *doctor.Report) *doctor.Report {
 	return &decoded
 }
 
-// MySQL and SQLite use another index for a large source.
+// A large source is found among the first keys of the table if few precede it, and among its own keys otherwise.
 func TestOldestKeyOfALargeSource(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -108,15 +107,23 @@ func TestOldestKeyOfALargeSource(t *testing.T) {
 		d.AddKeys("shop", 20*day)
 		d.AddKeys("Stripe", 10*day)
 		d.AddKeys("stripe", 5*day)
-		recent := make([]testsql.Key, sqlbase.MaxKeysOfSmallSource)
-		for i := range recent {
-			recent[i] = testsql.Key{Source: "stripe", EventID: strconv.Itoa(i), ClaimedAt: time.Now(), Retention: 30 * day}
-		}
-		d.Exec(testsql.InsertKeys(t, recent...))
+		d.AddKeys("late", 4*day)
+		d.Exec(insertManyKeys(t, "stripe", 10_000, 4*day+12*hour))
+		d.Exec(insertManyKeys(t, "late", 2000, hour))
 
-		report := inspect(t, openWithHorizons(t, d.DSN, "stripe"))
-		wantOldestKeys(t, report, doctor.OldestKey{Source: "stripe", Age: 5 * day, RetryHorizon: horizon})
+		wantOldestKeys(t, inspect(t, openWithHorizons(t, d.DSN, "stripe", "late")),
+			doctor.OldestKey{Source: "late", Age: 4 * day, RetryHorizon: horizon},
+			doctor.OldestKey{Source: "stripe", Age: 5 * day, RetryHorizon: horizon})
 	})
+}
+
+func insertManyKeys(t *testing.T, source string, count int, age time.Duration) string {
+	t.Helper()
+	keys := make([]testsql.Key, count)
+	for i := range keys {
+		keys[i] = testsql.Key{Source: source, EventID: strconv.Itoa(i), ClaimedAt: time.Now().Add(-age), Retention: 30 * day}
+	}
+	return testsql.InsertKeys(t, keys...)
 }
 
 // These are the documented cases in which PostgreSQL reports a younger key than the oldest.

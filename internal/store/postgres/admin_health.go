@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -34,26 +33,6 @@ func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (*st
 			h.checkOptionalTables(ctx, report)
 		}
 		return report, err
-	})
-}
-
-// OldestKeyAge implements store.Admin. The BRIN index cannot sort, so the query reads the expiry index up to the source's
-// first key. For a source with few keys, the planner reads them all through the primary key instead.
-func (a admin) OldestKeyAge(ctx context.Context, source string) (age time.Duration, err error) {
-	firstKey := `SELECT claimed_at FROM ` + a.table.Quoted() + ` WHERE source = ($1::text::jsonb #>> '{}') ORDER BY expires_at, claimed_at LIMIT 1`
-	query := `SELECT ` + asUnixMicros("claimed_at") + `, ` + asUnixMicros("now()") + ` FROM (` + firstKey + `) AS first_key`
-	scan := func(rows *sql.Rows) error {
-		var claimedAt, now unixMicros
-		err := rows.Scan(&claimedAt, &now)
-		age = store.KeyAge(claimedAt.time(), now.time())
-		return err
-	}
-	return bounded(ctx, a.db, func(q store.Querier) (time.Duration, error) {
-		if err := a.setPlan(ctx, q, useExpiryIndex); err != nil {
-			return 0, err
-		}
-		err := forEachRow(ctx, q, scan, query, canonjson.ASCII(source))
-		return age, statementError("find the oldest key", err)
 	})
 }
 

@@ -41,6 +41,11 @@ func (a admin) setPlan(ctx context.Context, q store.Querier, index setting) erro
 	if err != nil {
 		return err
 	}
+	return applyPlan(ctx, q, distributed, index)
+}
+
+// applyPlan is setPlan for a caller that knows whether the table is distributed.
+func applyPlan(ctx context.Context, q store.Querier, distributed bool, index setting) error {
 	settings := slices.Concat(planSettings, []setting{index})
 	if distributed {
 		return setOnWorkers(ctx, q, settings...)

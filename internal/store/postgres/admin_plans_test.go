@@ -174,6 +174,36 @@ func TestQueriesOnAnAgedTable(t *testing.T) {
 	wantBRINScan("an old time after a rebuild", rebuilt.read)
 }
 
+func TestOldestKeyDoesNotReadTheKeysOfOtherSources(t *testing.T) {
+	t.Parallel()
+	pool := newMigratedPool(t)
+	insert := func(source string, count int, firstClaim, step, retention string) string {
+		return fmt.Sprintf(`INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, expires_at)
+			SELECT '%s', md5(n::text), sha256(''), at, at + interval '%s'
+			FROM generate_series(0, %d) AS n, LATERAL (SELECT now() - interval '%s' + n * interval '%s' AS at) AS claim`,
+			source, retention, count-1, firstClaim, step)
+	}
+	exec(t, pool, "ALTER TABLE idempotency_keys SET (autovacuum_enabled = off)", "SET TIME ZONE 'UTC'",
+		insert("busy", 200_000, "20 days", "1 second", "30 days"),
+		insert("late", 5000, "1 day", "1 second", "30 days"),
+		insert("longer", 5000, "25 days", "1 second", "90 days"))
+	var indexPages int64
+	requireNoError(t, pool.QueryRow("SELECT pg_relation_size('idx_idempotency_keys_expires_at') / 8192").Scan(&indexPages))
+	limit := pagesRead{table: 2 * 5000, expiryIndex: indexPages / 10} // Without a vacuum, counting a key reads its page.
+
+	for _, statistics := range []string{"SELECT 'no statistics'", "ANALYZE idempotency_keys"} {
+		exec(t, pool, statistics)
+		for source, want := range map[string]time.Duration{"busy": 20 * day, "late": day, "longer": 25 * day, "unused": 0} {
+			metered := &meteredPool{DB: pool}
+			age, err := newAdmin(t, metered, "idempotency_keys").OldestKeyAge(t.Context(), source)
+			readsTooMuch := metered.read.table > limit.table || metered.read.expiryIndex > limit.expiryIndex
+			if err != nil || age.Round(day) != want || readsTooMuch {
+				t.Errorf("%s, %s: got %v and %v after the pages %+v, want %v after at most %+v", statistics, source, age, err, metered.read, want, limit)
+			}
+		}
+	}
+}
+
 func TestSearchThatTimesOutReportsHowFarItGot(t *testing.T) {
 	t.Parallel()
 	pool := newMigratedPool(t)

@@ -6,7 +6,6 @@ import (
 	"encoding/hex"
 	"maps"
 	"slices"
-	"strconv"
 	"time"
 
 	"gorm.io/gorm"
@@ -293,32 +292,6 @@ func (r Reader) checkOverdue(retention store.RetentionPolicy, report *store.Heal
 	}
 	report.AddKeyCounts(int64(total), sources)
 	return nil
-}
-
-// MaxKeysOfSmallSource is the size up to which [Admin.OldestKeyAge] reads all keys of a source.
-const MaxKeysOfSmallSource = 10_000
-
-// OldestKeyAge implements store.Admin. For a large source, it reads the index on claimed_at up to the source's first key.
-// For a small one, that could be the whole index, so it uses the primary key. The query makes that choice itself,
-// because a planner may have no statistics.
-func (a Admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
-	keysOfSource := a.Keys.Name + ForcePrimaryKey + " WHERE source = ?"
-	isSmall := "(SELECT 1 FROM " + keysOfSource + " LIMIT 1 OFFSET " + strconv.Itoa(MaxKeysOfSmallSource) + ") IS NULL"
-	oldestOfSmall := "(SELECT MIN(claimed_at) FROM " + keysOfSource + ")"
-	oldestOfLarge := "(SELECT claimed_at FROM " + a.Keys.Name + " WHERE " + unindexedSource + " = ? ORDER BY claimed_at LIMIT 1)"
-	oldest := "CASE WHEN " + isSmall + " THEN " + oldestOfSmall + " ELSE " + oldestOfLarge + " END"
-	query := Query{
-		Operation: "find the oldest key",
-		SQL:       "SELECT " + selectTime(oldest) + ", " + selectTime(a.Clock(0)),
-		Args:      []any{source, source, source},
-	}
-	return ReadBounded(ctx, a, func(r Reader) (time.Duration, error) {
-		var claimedAt, now storedTime
-		if err := r.Scan(query, &claimedAt, &now); err != nil || claimedAt == "" {
-			return 0, err
-		}
-		return store.KeyAge(claimedAt.time(), now.time()), nil
-	})
 }
 
 const (
