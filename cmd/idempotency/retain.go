@@ -24,8 +24,19 @@ func newRetain() *cobra.Command {
 plus AGE. New keys still get the retention in the application's Config, so
 change that too.
 
-The change applies to every sweeper, except that one with a longer explicit
-retention keeps the keys for that long.
+To lengthen a retention:
+
+  1. Deploy it in the Config of every process, and pass it to any sweep or
+     doctor job. Sweepers that have it keep the existing keys too.
+  2. If a sweeper cannot get it, as in another service, run this command after
+     the last old process has stopped. Stop that sweeper until then.
+
+To shorten a retention, run this before the deploy. A sweeper with a longer
+explicit retention still keeps the keys for that long.
+
+On PostgreSQL, the alert IdempotencyKeysDeletedEarly takes the key that expires
+first for the oldest. So it can fire if you reverse either order, and while this
+command lengthens a retention, until a run has finished after the deploy.
 
 Keys are updated in small batches, and in-flight keys are skipped. It is safe to
 interrupt and rerun this.`,
