@@ -125,3 +125,18 @@ func TestDocumentedCheckFindsKeysThatAreDeletedEarly(t *testing.T) {
 		}
 	})
 }
+
+func TestDocumentedCommandShowsWhyASourceHasNoOldKey(t *testing.T) {
+	t.Parallel()
+	command := regexp.MustCompile("1\\. Run `idempotency (.*?)`").FindStringSubmatch(procedure(t, "deleted-early"))
+	if command == nil {
+		t.Fatal("the procedure does not begin with a command")
+	}
+	testdb.Each(t, func(t *testing.T) {
+		recent := longAgo.Add(20 * day)
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{keysAround(t, "Stripe", longAgo, 30*day), command[1], 0, `OLDEST|2026-01-02|"Stripe"`},
+			{"DELETE FROM idempotency_keys;" + keysAround(t, "stripe", recent, 30*day), command[1], 0, `2026-01-22|"stripe"`},
+		})
+	})
+}
