@@ -12,6 +12,9 @@ import (
 // https://www.standardwebhooks.com. source names the provider, as in "clerk". The ID is the Webhook-Id or Svix-Id
 // header.
 //
+// By default, Svix can resend an event for 90 days, but keys expire after 30. If your provider uses Svix, set the
+// retention of its source to more than 90 days.
+//
 // Pass each secret as the provider shows it, with or without its prefix whsec_ or v1,whsec_. Public keys, which have
 // the prefix whpk_, are not supported. If the provider signs with the secret's own bytes, as Polar does, encode it in
 // base64 first.
