@@ -202,6 +202,12 @@ func (r *HealthReport) AddKeyCounts(total int64, sources []SourceCount) {
 	})
 }
 
+// KeyAge returns the result of [Admin.OldestKeyAge] for a key that exists. A claim time that is invalid or in the future
+// counts as the present, so that it cannot pass for an old key.
+func KeyAge(claimedAt, now time.Time) time.Duration {
+	return max(Age(claimedAt, now), time.Microsecond)
+}
+
 // WithCommas formats a non-negative number with thousands separators.
 func WithCommas(n int64) string {
 	text := strconv.FormatInt(n, 10)

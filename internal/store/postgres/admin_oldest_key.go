@@ -3,6 +3,8 @@ package postgres
 import (
 	"context"
 	"database/sql"
+	"encoding/json"
+	"fmt"
 	"strconv"
 	"time"
 
@@ -13,7 +15,7 @@ import (
 // OldestKeyAge implements store.Admin. The BRIN index cannot sort, so it uses the order of the expiry index.
 func (a admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
 	return bounded(ctx, a.db, func(q store.Querier) (time.Duration, error) {
-		queries := oldestKeyQueries{ctx: ctx, q: q, table: a.table.Quoted(), source: source}
+		search := oldestKeySearch{q: q, table: a.table.Quoted(), source: source}
 		distributed, err := IsDistributed(ctx, q, a.table)
 		if err != nil {
 			return 0, err
@@ -21,70 +23,86 @@ func (a admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, 
 		if err := applyPlan(ctx, q, distributed, useExpiryIndex); err != nil {
 			return 0, err
 		}
-		if distributed { // Each shard would send all keys within a limit to the coordinator.
-			return queries.AgeAmongAllKeys()
+		if distributed { // With a limit on other sources' keys, each shard would send that many to the coordinator.
+			return search.ageAmong(ctx, search.table)
 		}
-		return store.FindOldestKeyAge(queries)
+		return search.age(ctx)
 	})
 }
 
 const (
-	whereOldestKeySource = ` WHERE source = ($1::text::jsonb #>> '{}')`
-	inOrderOfExpiry      = ` ORDER BY expires_at, claimed_at`
+	whereSourceIsFirstArgument = ` WHERE source = ($1::text::jsonb #>> '{}')`
+	inOrderOfExpiry            = ` ORDER BY expires_at, claimed_at`
+
+	// minFirstKeys finds a busy source that the statistics do not know yet.
+	minFirstKeys = 1000
 )
 
 // useBitmapScan reads each page of the table once, although the primary key has a source's keys in no useful order.
 // With less memory, the bitmap of a large source would record only pages, and the scan would compare all of their keys.
 var useBitmapScan = []setting{{"enable_bitmapscan", "on"}, {"enable_indexscan", "off"}, {"work_mem", "64MB"}}
 
-// oldestKeyQueries implements store.OldestKeyQueries in one transaction.
-type oldestKeyQueries struct {
-	ctx    context.Context
+// oldestKeySearch finds the key of a source that expires first, in one transaction.
+type oldestKeySearch struct {
 	q      store.Querier
 	table  string
 	source string
 }
 
-func (o oldestKeyQueries) HasMoreKeysThan(limit int) (found bool, err error) {
-	query := `SELECT 1 FROM ` + o.table + whereOldestKeySource + ` ORDER BY event_id LIMIT 1 OFFSET ` + strconv.Itoa(limit)
-	err = o.forEachRow(query, func(*sql.Rows) error {
-		found = true
-		return nil
-	})
-	return found, err
-}
+// age looks for the source at the start of the expiry index, among about as many keys as the source has. If it is not
+// there, age reads all of its keys. A wrong estimate costs time, but does not change the result.
+func (s oldestKeySearch) age(ctx context.Context) (time.Duration, error) {
+	size, err := s.estimateSize(ctx)
+	if err != nil {
+		return 0, err
+	}
+	keys := `SELECT source, claimed_at, expires_at FROM ` + s.table
+	limit := strconv.FormatInt(max(size, minFirstKeys), 10)
+	age, err := s.ageAmong(ctx, `(`+keys+inOrderOfExpiry+` LIMIT `+limit+`) AS first_keys`)
+	if err != nil || age > 0 {
+		return age, err
+	}
 
-func (o oldestKeyQueries) AgeAmongFirstKeys(limit int) (time.Duration, error) {
-	return o.ageAmong(`(` + o.selectKeys() + inOrderOfExpiry + ` LIMIT ` + strconv.Itoa(limit) + `) AS first_keys`)
-}
-
-func (o oldestKeyQueries) AgeAmongAllKeys() (time.Duration, error) { return o.ageAmong(o.table) }
-
-func (o oldestKeyQueries) AgeAmongOwnKeys() (time.Duration, error) {
-	if err := setLocal(o.ctx, o.q, useBitmapScan...); err != nil {
+	if err := setLocal(ctx, s.q, useBitmapScan...); err != nil {
 		return 0, err
 	}
 	// OFFSET hides the outer query's order from the planner, which would otherwise consider the expiry index.
-	return o.ageAmong(`(` + o.selectKeys() + whereOldestKeySource + ` OFFSET 0) AS own_keys`)
+	return s.ageAmong(ctx, `(`+keys+whereSourceIsFirstArgument+` OFFSET 0) AS own_keys`)
 }
 
-func (o oldestKeyQueries) selectKeys() string {
-	return `SELECT source, claimed_at, expires_at FROM ` + o.table
+// estimateSize asks the planner how many keys the source has. Counting them would read a page for each key that was
+// added or deleted since the last vacuum.
+func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
+	var text []byte
+	scan := func(rows *sql.Rows) error { return rows.Scan(&text) }
+	if err := s.forEachRow(ctx, scan, `EXPLAIN (FORMAT JSON) SELECT 1 FROM `+s.table+whereSourceIsFirstArgument); err != nil {
+		return 0, err
+	}
+	var explained [1]struct {
+		Plan struct {
+			Rows float64 `json:"Plan Rows"`
+		}
+	}
+	if err := json.Unmarshal(text, &explained); err != nil {
+		return 0, fmt.Errorf("estimate the size of a source: %w", err)
+	}
+	return int64(explained[0].Plan.Rows), nil
 }
 
-// ageAmong returns the age of the source's key that expires first in a table or subquery.
-func (o oldestKeyQueries) ageAmong(keys string) (age time.Duration, err error) {
-	firstKey := `SELECT claimed_at FROM ` + keys + whereOldestKeySource + inOrderOfExpiry + ` LIMIT 1`
+// ageAmong returns the age of the source's key that expires first in a table or a subquery, or 0 if there is none.
+func (s oldestKeySearch) ageAmong(ctx context.Context, keys string) (age time.Duration, err error) {
+	firstKey := `SELECT claimed_at FROM ` + keys + whereSourceIsFirstArgument + inOrderOfExpiry + ` LIMIT 1`
 	query := `SELECT ` + asUnixMicros("claimed_at") + `, ` + asUnixMicros("now()") + ` FROM (` + firstKey + `) AS first_key`
-	err = o.forEachRow(query, func(rows *sql.Rows) error {
+	scan := func(rows *sql.Rows) error {
 		var claimedAt, now unixMicros
 		err := rows.Scan(&claimedAt, &now)
 		age = store.KeyAge(claimedAt.time(), now.time())
 		return err
-	})
+	}
+	err = s.forEachRow(ctx, scan, query)
 	return age, err
 }
 
-func (o oldestKeyQueries) forEachRow(query string, scan func(*sql.Rows) error) error {
-	return statementError("find the oldest key", forEachRow(o.ctx, o.q, scan, query, canonjson.ASCII(o.source)))
+func (s oldestKeySearch) forEachRow(ctx context.Context, scan func(*sql.Rows) error, query string) error {
+	return statementError("find the oldest key", forEachRow(ctx, s.q, scan, query, canonjson.ASCII(s.source)))
 }

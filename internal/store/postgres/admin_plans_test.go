@@ -185,23 +185,33 @@ func TestOldestKeyDoesNotReadTheKeysOfOtherSources(t *testing.T) {
 	}
 	exec(t, pool, "ALTER TABLE idempotency_keys SET (autovacuum_enabled = off)", "SET TIME ZONE 'UTC'",
 		insert("busy", 200_000, "20 days", "1 second", "30 days"),
+		insert("nightly", 80_000, "478 hours", "10 seconds", "30 days"),
 		insert("late", 5000, "1 day", "1 second", "30 days"),
 		insert("longer", 5000, "25 days", "1 second", "90 days"))
-	var indexPages int64
-	requireNoError(t, pool.QueryRow("SELECT pg_relation_size('idx_idempotency_keys_expires_at') / 8192").Scan(&indexPages))
-	limit := pagesRead{table: 2 * 5000, expiryIndex: indexPages / 10} // Without a vacuum, counting a key reads its page.
-
-	for _, statistics := range []string{"SELECT 'no statistics'", "ANALYZE idempotency_keys"} {
-		exec(t, pool, statistics)
-		for source, want := range map[string]time.Duration{"busy": 20 * day, "late": day, "longer": 25 * day, "unused": 0} {
+	var size pagesRead
+	const sizes = "SELECT pg_relation_size('idempotency_keys') / 8192, pg_relation_size('idx_idempotency_keys_expires_at') / 8192"
+	requireNoError(t, pool.QueryRow(sizes).Scan(&size.table, &size.expiryIndex))
+	wantFewPages := func(state string, ages map[string]time.Duration) {
+		t.Helper()
+		for source, want := range ages {
 			metered := &meteredPool{DB: pool}
 			age, err := newAdmin(t, metered, "idempotency_keys").OldestKeyAge(t.Context(), source)
-			readsTooMuch := metered.read.table > limit.table || metered.read.expiryIndex > limit.expiryIndex
+			readsTooMuch := metered.read.table > size.table/5 || metered.read.expiryIndex > size.expiryIndex/5
 			if err != nil || age.Round(day) != want || readsTooMuch {
-				t.Errorf("%s, %s: got %v and %v after the pages %+v, want %v after at most %+v", statistics, source, age, err, metered.read, want, limit)
+				t.Errorf("%s, %s: got %v and %v after the pages %+v, want %v after a fifth of %+v", state, source, age, err, metered.read, want, size)
 			}
 		}
 	}
+
+	ages := map[string]time.Duration{"busy": 20 * day, "nightly": 20 * day, "late": day, "longer": 25 * day, "unused": 0}
+	exec(t, pool, "ANALYZE idempotency_keys")
+	wantFewPages("analyzed", ages)
+
+	exec(t, pool, insert("newest", 5000, "23 hours", "1 second", "30 days"))
+	wantFewPages("not in the statistics", map[string]time.Duration{"newest": day})
+
+	exec(t, pool, "DELETE FROM idempotency_keys WHERE source = 'late'")
+	wantFewPages("before a vacuum", map[string]time.Duration{"late": 0})
 }
 
 func TestSearchThatTimesOutReportsHowFarItGot(t *testing.T) {
