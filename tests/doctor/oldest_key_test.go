@@ -109,7 +109,7 @@ func TestOldestKeyOfALargeSource(t *testing.T) {
 		d.AddKeys("stripe", 5*day)
 		d.AddKeys("late", 4*day)
 		d.Exec(insertManyKeys(t, "stripe", 10_000, 4*day+12*hour))
-		d.Exec(insertManyKeys(t, "late", 2000, hour))
+		d.Exec(insertManyKeys(t, "late", 10_000, hour))
 
 		wantOldestKeys(t, inspect(t, openWithHorizons(t, d.DSN, "stripe", "late")),
 			doctor.OldestKey{Source: "late", Age: 4 * day, RetryHorizon: horizon},

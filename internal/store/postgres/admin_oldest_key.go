@@ -81,7 +81,7 @@ func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
 	var explained [1]struct {
 		Plan struct {
 			Rows float64 `json:"Plan Rows"`
-		}
+		} `json:"Plan"`
 	}
 	if err := json.Unmarshal(text, &explained); err != nil {
 		return 0, fmt.Errorf("estimate the size of a source: %w", err)

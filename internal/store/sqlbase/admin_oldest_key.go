@@ -1,127 +1,83 @@
 package sqlbase
 
 import (
-	"context"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// No index has both the source and a time, so there are two ways to find a source's oldest key. Reading the table in
-// order of time is fast if the source is among the first keys. Otherwise it reads the older keys of all other sources.
-// Reading the source's own keys is fast if they are few. [FindOldestKeyAge] chooses by counting, because a planner
-// may have no statistics.
+// No index has both the source and a time, so there are two ways to find a source's oldest key. Reading the index on
+// claimed_at is fast if the source is among the first keys. Otherwise it reads the older keys of all other sources.
+// Reading the source's own keys is fast if they are few. Each database makes that choice in its OldestKeyAge.
 
-// OldestKeyAge implements store.Admin.
-func (a Admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
-	return ReadBounded(ctx, a, func(r Reader) (time.Duration, error) {
-		return FindOldestKeyAge(r.OldestKeyQueries(source))
-	})
-}
-
-// firstKeysLimits are the numbers of keys among which a larger source is looked for. They grow so that a source near
-// the start of the table is found without counting all of its keys.
-var firstKeysLimits = []int{1000, 10_000, 100_000, 500_000}
-
-// maxOwnKeys is the size of the largest source that is read whole. A larger one could exceed the time limit, even if
-// few keys precede it.
-const maxOwnKeys = 1_000_000
-
-// OldestKeyQueries read the keys for one source. An age is that of [Admin.OldestKeyAge], or 0 if no key was found.
-type OldestKeyQueries interface {
-	// HasMoreKeysThan reports whether the source has more than limit keys. It stops counting there.
-	HasMoreKeysThan(limit int) (bool, error)
-
-	// AgeAmongFirstKeys looks for the source among the first limit keys of the table, in order of time.
-	AgeAmongFirstKeys(limit int) (time.Duration, error)
-
-	// AgeAmongAllKeys is AgeAmongFirstKeys without a limit.
-	AgeAmongAllKeys() (time.Duration, error)
-
-	// AgeAmongOwnKeys reads all keys of the source.
-	AgeAmongOwnKeys() (time.Duration, error)
-}
-
-// FindOldestKeyAge returns the result of [Admin.OldestKeyAge]. For a source of up to maxOwnKeys, no query reads more
-// keys than the source has.
-func FindOldestKeyAge(queries OldestKeyQueries) (time.Duration, error) {
-	for _, limit := range firstKeysLimits {
-		isLarger, err := queries.HasMoreKeysThan(limit)
-		if err != nil {
-			return 0, err
-		}
-		if !isLarger {
-			return queries.AgeAmongOwnKeys()
-		}
-		age, err := queries.AgeAmongFirstKeys(limit)
-		if err != nil || age > 0 {
-			return age, err
-		}
-	}
-	isTooLarge, err := queries.HasMoreKeysThan(maxOwnKeys)
-	if err != nil {
-		return 0, err
-	}
-	if isTooLarge {
-		return queries.AgeAmongAllKeys()
-	}
-	return queries.AgeAmongOwnKeys()
-}
-
-// OldestKeyQueries returns the queries for a source.
-func (r Reader) OldestKeyQueries(source string) OldestKeyQueries {
-	return oldestKeyQueries{reader: r, source: source}
+// OldestKeyQueries reads the keys for one source. An age is that of store.Admin.OldestKeyAge, or 0 if no key was found.
+type OldestKeyQueries struct {
+	Reader Reader
+	Source string
 }
 
 const findOldestKey = "find the oldest key"
 
-// oldestKeyQueries implements OldestKeyQueries in one transaction.
-type oldestKeyQueries struct {
-	reader Reader
-	source string
-}
-
-func (o oldestKeyQueries) HasMoreKeysThan(limit int) (found bool, err error) {
+// HasMoreKeysThan reports whether the source has more than limit keys. It stops counting there.
+func (o OldestKeyQueries) HasMoreKeysThan(limit int) (found bool, err error) {
 	query := "SELECT 1 FROM " + o.ownKeys() + " LIMIT 1 OFFSET ?"
-	err = o.reader.Scan(Query{Operation: findOldestKey, SQL: query, Args: []any{o.source, limit}}, &found)
+	err = o.Reader.Scan(Query{Operation: findOldestKey, SQL: query, Args: []any{o.Source, limit}}, &found)
 	return found, err
 }
 
-// AgeAmongFirstKeys turns the limit into a time, because MySQL would copy a subquery's rows to a temporary table. It
-// therefore includes every key that shares the last one's claim time.
-func (o oldestKeyQueries) AgeAmongFirstKeys(limit int) (time.Duration, error) {
-	last, err := o.reader.timeAtOffset("claimed_at", ascending, anyRow, limit-1)
+// AgeAmongFirstKeys looks for the source among the oldest keys of the table: limit keys, and those that share the last
+// one's claim time. It finds none in a smaller table.
+func (o OldestKeyQueries) AgeAmongFirstKeys(limit int) (time.Duration, error) {
+	last, err := o.Reader.timeAtOffset("claimed_at", ascending, anyRow, limit-1)
 	if err != nil || last == "" {
 		return 0, err
 	}
 	return o.ageOfFirstKey(holds("claimed_at <=", string(last)))
 }
 
-func (o oldestKeyQueries) AgeAmongAllKeys() (time.Duration, error) { return o.ageOfFirstKey(anyRow) }
+// AgeAmongAllKeys reads the index on claimed_at up to the source's first key.
+func (o OldestKeyQueries) AgeAmongAllKeys() (time.Duration, error) { return o.ageOfFirstKey(anyRow) }
 
-func (o oldestKeyQueries) AgeAmongOwnKeys() (time.Duration, error) {
-	return o.age("SELECT MIN(claimed_at) FROM "+o.ownKeys(), o.source)
+// AgeAmongOwnKeys reads all keys of the source.
+func (o OldestKeyQueries) AgeAmongOwnKeys() (time.Duration, error) {
+	return o.age("SELECT MIN(claimed_at) FROM "+o.ownKeys(), o.Source)
 }
 
-func (o oldestKeyQueries) ownKeys() string {
-	return o.reader.Keys.Name + ForcePrimaryKey + " WHERE source = ?"
+// AgeUpToSample takes a sample of the source's keys, whose oldest cannot precede the source's oldest. The planner then
+// has two ranges to choose from: the keys up to that time, and the source's own.
+func (o OldestKeyQueries) AgeUpToSample(sampleSize int) (time.Duration, error) {
+	var bound storedTime
+	sample := "(SELECT claimed_at FROM " + o.ownKeys() + " LIMIT ?) AS sampled"
+	query := Query{Operation: findOldestKey, SQL: "SELECT " + selectTime("MIN(claimed_at)") + " FROM " + sample, Args: []any{o.Source, sampleSize}}
+	if err := o.Reader.Scan(query, &bound); err != nil || bound == "" {
+		return 0, err
+	}
+	age, err := o.age("SELECT MIN(claimed_at) FROM "+o.Reader.Keys.Name+" WHERE source = ? AND claimed_at <= ?", o.Source, string(bound))
+	if err != nil || age > 0 {
+		return age, err
+	}
+	return o.AgeAmongOwnKeys() // The sampled key has just been deleted.
+}
+
+func (o OldestKeyQueries) ownKeys() string {
+	return o.Reader.Keys.Name + ForcePrimaryKey + " WHERE source = ?"
 }
 
 // ageOfFirstKey reads a window of the index on claimed_at, up to the source's first key.
-func (o oldestKeyQueries) ageOfFirstKey(window Condition) (time.Duration, error) {
-	where := window.and(holds(unindexedSource+" =", o.source))
-	return o.age("SELECT claimed_at FROM "+o.reader.Keys.Name+" WHERE "+where.SQL+" ORDER BY claimed_at LIMIT 1", where.args...)
+func (o OldestKeyQueries) ageOfFirstKey(window Condition) (time.Duration, error) {
+	where := window.and(holds(unindexedSource+" =", o.Source))
+	return o.age("SELECT claimed_at FROM "+o.Reader.Keys.Name+" WHERE "+where.SQL+" ORDER BY claimed_at LIMIT 1", where.args...)
 }
 
 // age runs a query for one claim time.
-func (o oldestKeyQueries) age(selectClaimTime string, args ...any) (time.Duration, error) {
+func (o OldestKeyQueries) age(selectClaimTime string, args ...any) (time.Duration, error) {
 	query := Query{
 		Operation: findOldestKey,
-		SQL:       "SELECT " + selectTime("("+selectClaimTime+")") + ", " + selectTime(o.reader.Clock(0)),
+		SQL:       "SELECT " + selectTime("("+selectClaimTime+")") + ", " + selectTime(o.Reader.Clock(0)),
 		Args:      args,
 	}
 	var claimedAt, now storedTime
-	if err := o.reader.Scan(query, &claimedAt, &now); err != nil || claimedAt == "" {
+	if err := o.Reader.Scan(query, &claimedAt, &now); err != nil || claimedAt == "" {
 		return 0, err
 	}
 	return store.KeyAge(claimedAt.time(), now.time()), nil

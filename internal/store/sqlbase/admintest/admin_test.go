@@ -249,8 +249,8 @@ func (p *planRecorder) explain(ctx context.Context, query string, args []any) er
 	return rows.Err()
 }
 
-// wantIndexedPlans allows a scan only in the order of the claim time, which ends at the query's limit.
-func (f adminFixture) wantIndexedPlans(what string, run func(store.Admin) error) {
+// planSteps returns the steps of all queries that run sends to SQLite.
+func (f adminFixture) planSteps(run func(store.Admin) error) []string {
 	f.Helper()
 	pool, err := f.db.DB()
 	f.noError(err)
@@ -258,10 +258,17 @@ func (f adminFixture) wantIndexedPlans(what string, run func(store.Admin) error)
 	db := f.db.WithContext(f.Context())
 	db.Statement.ConnPool = recorder
 	f.noError(run(backends.New(store.Table{Name: store.DefaultTable})["sqlite"].Admin(db)))
-	if len(recorder.steps) == 0 {
+	return recorder.steps
+}
+
+// wantIndexedPlans allows a scan only in the order of the claim time, which ends at the query's limit.
+func (f adminFixture) wantIndexedPlans(what string, run func(store.Admin) error) {
+	f.Helper()
+	steps := f.planSteps(run)
+	if len(steps) == 0 {
 		f.Errorf("%s: got no plan, want one", what)
 	}
-	for _, step := range recorder.steps {
+	for _, step := range steps {
 		scansKeys := strings.HasPrefix(step, "SCAN idempotency_keys") || strings.HasPrefix(step, "SCAN k")
 		if scansKeys && !strings.Contains(step, "idx_idempotency_keys_claimed_at") {
 			f.Errorf("%s: got the step %q, want no scan of the table", what, step)
