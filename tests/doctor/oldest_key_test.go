@@ -99,7 +99,7 @@ func throughJSON(t *testing.T, report *doctor.Report) *doctor.Report {
 	return &decoded
 }
 
-// A large source is found among the first keys of the table if few precede it, and among its own keys otherwise.
+// A large source is found whether or not many keys of other sources precede it.
 func TestOldestKeyOfALargeSource(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

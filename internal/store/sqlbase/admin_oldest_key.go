@@ -1,84 +1,93 @@
 package sqlbase
 
 import (
+	"context"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// No index has both the source and a time, so there are two ways to find a source's oldest key. Reading the index on
-// claimed_at is fast if the source is among the first keys. Otherwise it reads the older keys of all other sources.
-// Reading the source's own keys is fast if they are few. Each database makes that choice in its OldestKeyAge.
+// No index has both the source and a time, so there are two ways to find a source's oldest key. The index on claimed_at
+// is fast if few keys of other sources precede it. The primary key is fast if the source has few keys. This file
+// chooses by counting. SQLite's planner may have no statistics, and MySQL's underestimates a large source.
 
-// OldestKeyQueries reads the keys for one source. An age is that of store.Admin.OldestKeyAge, or 0 if no key was found.
-type OldestKeyQueries struct {
-	Reader Reader
-	Source string
+// OldestKeyLimits are the numbers of keys that decide which index is read. They do not affect the result.
+type OldestKeyLimits struct {
+	// SmallSource is the size up to which a source is always read whole.
+	SmallSource int
+
+	// LargeSource is the size above which a source is never read whole, because that could exceed the time limit.
+	LargeSource int
+
+	// Sample is how many keys of a source are read to learn roughly when it began.
+	Sample int
+
+	// OlderKeys is how many keys may precede the sample before a source is read whole instead.
+	OlderKeys int
+}
+
+// OldestKeyAge implements store.Admin.
+func (a Admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
+	return a.FindOldestKeyAge(ctx, source, OldestKeyLimits{SmallSource: 10_000, LargeSource: 1_000_000, Sample: 1000, OlderKeys: 200_000})
+}
+
+// FindOldestKeyAge is OldestKeyAge with the given limits.
+func (a Admin) FindOldestKeyAge(ctx context.Context, source string, limits OldestKeyLimits) (time.Duration, error) {
+	return ReadBounded(ctx, a, func(r Reader) (time.Duration, error) {
+		readWhole, err := r.shouldReadWholeSource(source, limits)
+		if err != nil {
+			return 0, err
+		}
+		oldest := "SELECT claimed_at FROM " + r.Keys.Name + " WHERE " + unindexedSource + " = ? ORDER BY claimed_at LIMIT 1"
+		if readWhole {
+			oldest = "SELECT MIN(claimed_at) FROM " + r.keysOfSource()
+		}
+		query := Query{
+			Operation: findOldestKey,
+			SQL:       "SELECT " + selectTime("("+oldest+")") + ", " + selectTime(r.Clock(0)),
+			Args:      []any{source},
+		}
+		var claimedAt, now storedTime
+		if err := r.Scan(query, &claimedAt, &now); err != nil || claimedAt == "" {
+			return 0, err
+		}
+		return store.KeyAge(claimedAt.time(), now.time()), nil
+	})
 }
 
 const findOldestKey = "find the oldest key"
 
-// HasMoreKeysThan reports whether the source has more than limit keys. It stops counting there.
-func (o OldestKeyQueries) HasMoreKeysThan(limit int) (found bool, err error) {
-	query := "SELECT 1 FROM " + o.ownKeys() + " LIMIT 1 OFFSET ?"
-	err = o.Reader.Scan(Query{Operation: findOldestKey, SQL: query, Args: []any{o.Source, limit}}, &found)
-	return found, err
-}
-
-// AgeAmongFirstKeys looks for the source among the oldest keys of the table: limit keys, and those that share the last
-// one's claim time. It finds none in a smaller table.
-func (o OldestKeyQueries) AgeAmongFirstKeys(limit int) (time.Duration, error) {
-	last, err := o.Reader.timeAtOffset("claimed_at", ascending, anyRow, limit-1)
-	if err != nil || last == "" {
-		return 0, err
+func (r Reader) shouldReadWholeSource(source string, limits OldestKeyLimits) (bool, error) {
+	isSmall, err := r.hasAtMostKeys(source, limits.SmallSource)
+	if err != nil || isSmall {
+		return isSmall, err
 	}
-	return o.ageOfFirstKey(holds("claimed_at <=", string(last)))
-}
-
-// AgeAmongAllKeys reads the index on claimed_at up to the source's first key.
-func (o OldestKeyQueries) AgeAmongAllKeys() (time.Duration, error) { return o.ageOfFirstKey(anyRow) }
-
-// AgeAmongOwnKeys reads all keys of the source.
-func (o OldestKeyQueries) AgeAmongOwnKeys() (time.Duration, error) {
-	return o.age("SELECT MIN(claimed_at) FROM "+o.ownKeys(), o.Source)
-}
-
-// AgeUpToSample takes a sample of the source's keys, whose oldest cannot precede the source's oldest. The planner then
-// has two ranges to choose from: the keys up to that time, and the source's own.
-func (o OldestKeyQueries) AgeUpToSample(sampleSize int) (time.Duration, error) {
-	var bound storedTime
-	sample := "(SELECT claimed_at FROM " + o.ownKeys() + " LIMIT ?) AS sampled"
-	query := Query{Operation: findOldestKey, SQL: "SELECT " + selectTime("MIN(claimed_at)") + " FROM " + sample, Args: []any{o.Source, sampleSize}}
-	if err := o.Reader.Scan(query, &bound); err != nil || bound == "" {
-		return 0, err
+	isNearStart, err := r.beginsNearStart(source, limits)
+	if err != nil || isNearStart {
+		return false, err
 	}
-	age, err := o.age("SELECT MIN(claimed_at) FROM "+o.Reader.Keys.Name+" WHERE source = ? AND claimed_at <= ?", o.Source, string(bound))
-	if err != nil || age > 0 {
-		return age, err
-	}
-	return o.AgeAmongOwnKeys() // The sampled key has just been deleted.
+	return r.hasAtMostKeys(source, limits.LargeSource)
 }
 
-func (o OldestKeyQueries) ownKeys() string {
-	return o.Reader.Keys.Name + ForcePrimaryKey + " WHERE source = ?"
+// hasAtMostKeys stops counting a source's keys at limit.
+func (r Reader) hasAtMostKeys(source string, limit int) (bool, error) {
+	var hasMore bool
+	query := Query{Operation: findOldestKey, SQL: "SELECT 1 FROM " + r.keysOfSource() + " LIMIT 1 OFFSET ?", Args: []any{source, limit}}
+	err := r.Scan(query, &hasMore)
+	return !hasMore, err
 }
 
-// ageOfFirstKey reads a window of the index on claimed_at, up to the source's first key.
-func (o OldestKeyQueries) ageOfFirstKey(window Condition) (time.Duration, error) {
-	where := window.and(holds(unindexedSource+" =", o.Source))
-	return o.age("SELECT claimed_at FROM "+o.Reader.Keys.Name+" WHERE "+where.SQL+" ORDER BY claimed_at LIMIT 1", where.args...)
+// beginsNearStart reports whether few keys of the table are older than the oldest in a sample of the source.
+func (r Reader) beginsNearStart(source string, limits OldestKeyLimits) (bool, error) {
+	sample := "(SELECT claimed_at FROM " + r.keysOfSource() + " LIMIT ?) AS sampled"
+	query := Query{Operation: findOldestKey, SQL: "SELECT " + selectTime("MIN(claimed_at)") + " FROM " + sample, Args: []any{source, limits.Sample}}
+	var oldestSampled storedTime
+	if err := r.Scan(query, &oldestSampled); err != nil || oldestSampled == "" {
+		return false, err
+	}
+	beyondLimit, err := r.timeAtOffset("claimed_at", ascending, holds("claimed_at <", string(oldestSampled)), limits.OlderKeys)
+	return beyondLimit == "", err
 }
 
-// age runs a query for one claim time.
-func (o OldestKeyQueries) age(selectClaimTime string, args ...any) (time.Duration, error) {
-	query := Query{
-		Operation: findOldestKey,
-		SQL:       "SELECT " + selectTime("("+selectClaimTime+")") + ", " + selectTime(o.Reader.Clock(0)),
-		Args:      args,
-	}
-	var claimedAt, now storedTime
-	if err := o.Reader.Scan(query, &claimedAt, &now); err != nil || claimedAt == "" {
-		return 0, err
-	}
-	return store.KeyAge(claimedAt.time(), now.time()), nil
-}
+// keysOfSource follows FROM, and has the source as its parameter.
+func (r Reader) keysOfSource() string { return r.Keys.Name + ForcePrimaryKey + " WHERE source = ?" }
