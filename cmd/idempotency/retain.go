@@ -27,7 +27,8 @@ change that too.
 To lengthen a retention:
 
   1. Deploy it in the Config of every process, and pass it to any sweep or
-     doctor job. Sweepers that have it keep the existing keys too.
+     doctor job. Sweepers that have it keep the existing keys too. On
+     PostgreSQL, run ANALYZE on the table before doctor gets it.
   2. If a sweeper cannot get it, as in another service, run this command after
      the last old process has stopped. Stop that sweeper until then.
 

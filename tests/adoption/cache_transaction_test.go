@@ -16,7 +16,7 @@ import (
 
 // cacheAdvice is a way to begin a transaction around the store, and to read wallet 1 in it.
 type cacheAdvice struct {
-	transaction func(s *WalletStore, id uint, calls func(*WalletStore) error) error
+	transaction func(s *WalletStore, id uint, calls func(*gorm.DB, *WalletStore) error) error
 	get         func(s *WalletStore, id uint) (Wallet, error)
 }
 
@@ -26,8 +26,8 @@ var (
 	onlyInHandler    = cacheAdvice{transaction: (*WalletStore).Transaction, get: bypassOnlyInHandler}
 )
 
-func leaveDeletionToStore(s *WalletStore, _ uint, calls func(*WalletStore) error) error {
-	return s.db.Transaction(func(tx *gorm.DB) error { return calls(&WalletStore{db: tx, cache: s.cache}) })
+func leaveDeletionToStore(s *WalletStore, _ uint, calls func(*gorm.DB, *WalletStore) error) error {
+	return s.db.Transaction(func(tx *gorm.DB) error { return calls(tx, &WalletStore{db: tx, cache: s.cache}) })
 }
 
 func bypassOnlyInHandler(s *WalletStore, id uint) (Wallet, error) {
@@ -40,7 +40,7 @@ func bypassOnlyInHandler(s *WalletStore, id uint) (Wallet, error) {
 // creditThen credits wallet 1 in a transaction, and runs rest before its commit.
 func (a cacheAdvice) creditThen(r *request, rest func(*WalletStore) error) error {
 	defer r.step()
-	return a.transaction(r.walletStore(), 1, func(s *WalletStore) error {
+	return a.transaction(r.walletStore(), 1, func(_ *gorm.DB, s *WalletStore) error {
 		if err := s.Credit(1, 10); err != nil {
 			return err
 		}

@@ -141,10 +141,10 @@ func (s *WalletStore) forget(id uint) error {
 	return idempotency.OnCommit(context.Background(), func(context.Context) { s.cache.Delete(id) })
 }
 
-// Transaction groups calls that change one wallet.
-func (s *WalletStore) Transaction(id uint, calls func(*WalletStore) error) error {
+// Transaction groups calls that change one wallet. Give tx to any other store that they use.
+func (s *WalletStore) Transaction(id uint, calls func(tx *gorm.DB, wallets *WalletStore) error) error {
 	err := s.db.Transaction(func(tx *gorm.DB) error {
-		return calls(&WalletStore{db: tx, cache: s.cache})
+		return calls(tx, &WalletStore{db: tx, cache: s.cache})
 	})
 	if err != nil {
 		return err
