@@ -4,7 +4,7 @@
 # process, because a deploy can change them. Each condition is checked per process, so a healthy one hides no other.
 #
 # If several databases share a job and a namespace, give each its own value of the label "database". Or add your own
-# label to every list of labels below. Otherwise they share their alerts: see "Several databases" in README.md.
+# label after "database" in the rules. Otherwise they share their alerts: see "Several databases" in README.md.
 groups:
   - name: idempotency-events
     rules:

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"os/exec"
@@ -111,6 +112,7 @@ func TestAlertForAbsentMetricsIsNotHiddenByStaging(t *testing.T) {
 	const absent = `alertname="IdempotencyMetricsAbsent",`
 	const otherDatabase = staging + `,database="eu"`
 	tests := map[string]struct {
+		rules string
 		input []series
 		want  []string
 	}{
@@ -129,6 +131,11 @@ func TestAlertForAbsentMetricsIsNotHiddenByStaging(t *testing.T) {
 			input: exported(otherDatabase, 0, stop, inspected),
 			want:  []string{absent + otherDatabase},
 		},
+		"a database that only the user's own attribute identifies": {
+			rules: rulesWithCluster(t),
+			input: exported(staging+`,cluster="eu"`, 0, stop, inspected),
+			want:  []string{absent + staging + `,cluster="eu"`},
+		},
 		"a deploy": {
 			input: slices.Concat(
 				exported(pod(production, 1), 0, stop, inspected, scraped),
@@ -141,7 +148,7 @@ func TestAlertForAbsentMetricsIsNotHiddenByStaging(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			input := slices.Concat(test.input, exported(pod(staging, 1), 0, evaluationTime, inspected, scraped))
-			if output, err := runPromtool(t, "alerts.yml", time.Minute, input, []query{firingAt(evaluationTime, test.want...)}); err != nil {
+			if output, err := runPromtool(t, cmp.Or(test.rules, "alerts.yml"), time.Minute, input, []query{firingAt(evaluationTime, test.want...)}); err != nil {
 				t.Errorf("%v\n%s", err, output)
 			}
 		})

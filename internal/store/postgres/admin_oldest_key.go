@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"encoding/json"
 	"fmt"
-	"strconv"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
@@ -34,8 +33,9 @@ const (
 	whereSourceIsFirstArgument = ` WHERE source = ($1::text::jsonb #>> '{}')`
 	inOrderOfExpiry            = ` ORDER BY expires_at, claimed_at`
 
-	// minFirstKeys finds a busy source that the statistics do not know yet.
-	minFirstKeys = 1000
+	// maxKeysOfSmallSource is the size up to which a source is read without trying the expiry index, which may begin with
+	// many deleted keys.
+	maxKeysOfSmallSource = 1000
 )
 
 // useBitmapScan reads each page of the table once, although the primary key has a source's keys in no useful order.
@@ -57,10 +57,11 @@ func (s oldestKeySearch) age(ctx context.Context) (time.Duration, error) {
 		return 0, err
 	}
 	keys := `SELECT source, claimed_at, expires_at FROM ` + s.table
-	limit := strconv.FormatInt(max(size, minFirstKeys), 10)
-	age, err := s.ageAmong(ctx, `(`+keys+inOrderOfExpiry+` LIMIT `+limit+`) AS first_keys`)
-	if err != nil || age > 0 {
-		return age, err
+	if size > maxKeysOfSmallSource {
+		age, err := s.ageAmong(ctx, `(`+keys+inOrderOfExpiry+` LIMIT $2) AS first_keys`, size)
+		if err != nil || age > 0 {
+			return age, err
+		}
 	}
 
 	if err := setLocal(ctx, s.q, useBitmapScan...); err != nil {
@@ -73,6 +74,9 @@ func (s oldestKeySearch) age(ctx context.Context) (time.Duration, error) {
 // estimateSize asks the planner how many keys the source has. Counting them would read a page for each key that was
 // added or deleted since the last vacuum.
 func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
+	if err := setLocal(ctx, s.q, setting{"client_encoding", "UTF8"}); err != nil { // The plan contains the source's name.
+		return 0, err
+	}
 	var text []byte
 	scan := func(rows *sql.Rows) error { return rows.Scan(&text) }
 	if err := s.forEachRow(ctx, scan, `EXPLAIN (FORMAT JSON) SELECT 1 FROM `+s.table+whereSourceIsFirstArgument); err != nil {
@@ -90,7 +94,7 @@ func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
 }
 
 // ageAmong returns the age of the source's key that expires first in a table or a subquery, or 0 if there is none.
-func (s oldestKeySearch) ageAmong(ctx context.Context, keys string) (age time.Duration, err error) {
+func (s oldestKeySearch) ageAmong(ctx context.Context, keys string, args ...any) (age time.Duration, err error) {
 	firstKey := `SELECT claimed_at FROM ` + keys + whereSourceIsFirstArgument + inOrderOfExpiry + ` LIMIT 1`
 	query := `SELECT ` + asUnixMicros("claimed_at") + `, ` + asUnixMicros("now()") + ` FROM (` + firstKey + `) AS first_key`
 	scan := func(rows *sql.Rows) error {
@@ -99,10 +103,12 @@ func (s oldestKeySearch) ageAmong(ctx context.Context, keys string) (age time.Du
 		age = store.KeyAge(claimedAt.time(), now.time())
 		return err
 	}
-	err = s.forEachRow(ctx, scan, query)
+	err = s.forEachRow(ctx, scan, query, args...)
 	return age, err
 }
 
-func (s oldestKeySearch) forEachRow(ctx context.Context, scan func(*sql.Rows) error, query string) error {
-	return statementError("find the oldest key", forEachRow(ctx, s.q, scan, query, canonjson.ASCII(s.source)))
+// forEachRow runs a query whose first argument is the source.
+func (s oldestKeySearch) forEachRow(ctx context.Context, scan func(*sql.Rows) error, query string, more ...any) error {
+	args := append([]any{canonjson.ASCII(s.source)}, more...)
+	return statementError("find the oldest key", forEachRow(ctx, s.q, scan, query, args...))
 }

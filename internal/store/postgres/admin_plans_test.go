@@ -212,6 +212,32 @@ func TestOldestKeyDoesNotReadTheKeysOfOtherSources(t *testing.T) {
 
 	exec(t, pool, "DELETE FROM idempotency_keys WHERE source = 'late'")
 	wantFewPages("before a vacuum", map[string]time.Duration{"late": 0})
+
+	small := &meteredPool{DB: pool}
+	_, err := newAdmin(t, small, "idempotency_keys").OldestKeyAge(t.Context(), "unused")
+	if err != nil || small.read.scannedExpiryIndex() {
+		t.Errorf("a small source: got %v after the pages %+v, want none of the expiry index", err, small.read)
+	}
+	var searches int
+	requireNoError(t, pool.QueryRow("SELECT count(*) FROM pg_prepared_statements WHERE statement LIKE '%AS first' || '_keys%'").Scan(&searches))
+	if searches != 1 {
+		t.Errorf("got %d prepared statements for sources of different sizes, want 1", searches)
+	}
+}
+
+// In Shift JIS, the second byte of the first name is a backslash. Latin-1 has neither name.
+func TestOldestKeyInAnotherClientEncoding(t *testing.T) {
+	t.Parallel()
+	pool := newMigratedPool(t)
+	exec(t, pool, `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at) VALUES ('表', '1', '', now() - interval '48 hours')`)
+	for _, encoding := range []string{"SJIS", "LATIN1"} {
+		exec(t, pool, "SET client_encoding = "+encoding)
+		for source, want := range map[string]time.Duration{"表": 2 * day, "日本": 0} {
+			if age, err := newAdmin(t, &meteredPool{DB: pool}, "idempotency_keys").OldestKeyAge(t.Context(), source); err != nil || age.Round(day) != want {
+				t.Errorf("%s in %s: got %v and %v, want %v", source, encoding, age, err, want)
+			}
+		}
+	}
 }
 
 func TestSearchThatTimesOutReportsHowFarItGot(t *testing.T) {
