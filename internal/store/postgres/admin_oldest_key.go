@@ -14,7 +14,7 @@ import (
 // OldestKeyAge implements store.Admin. The BRIN index cannot sort, so it uses the order of the expiry index.
 func (a admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
 	return bounded(ctx, a.db, func(q store.Querier) (time.Duration, error) {
-		search := oldestKeySearch{q: q, table: a.table.Quoted(), source: source}
+		search := oldestKeySearch{q: q, table: a.table, source: source}
 		distributed, err := IsDistributed(ctx, q, a.table)
 		if err != nil {
 			return 0, err
@@ -23,7 +23,7 @@ func (a admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, 
 			return 0, err
 		}
 		if distributed { // With a limit on other sources' keys, each shard would send that many to the coordinator.
-			return search.ageAmong(ctx, search.table)
+			return search.ageAmong(ctx, a.table.Quoted())
 		}
 		return search.age(ctx)
 	})
@@ -36,6 +36,13 @@ const (
 	// maxKeysOfSmallSource is the size up to which a source is read without trying the expiry index, which may begin with
 	// many deleted keys.
 	maxKeysOfSmallSource = 1000
+
+	// costOfOwnKey is about how many keys can be searched by expiry for the cost of reading one by its source, which can
+	// take a page of its own.
+	costOfOwnKey = 30
+
+	// sampledPages is how many pages are read to learn roughly where a source begins.
+	sampledPages = 200
 )
 
 // useBitmapScan reads each page of the table once, although the primary key has a source's keys in no useful order.
@@ -45,22 +52,30 @@ var useBitmapScan = []setting{{"enable_bitmapscan", "on"}, {"enable_indexscan", 
 // oldestKeySearch finds the key of a source that expires first, in one transaction.
 type oldestKeySearch struct {
 	q      store.Querier
-	table  string
+	table  store.Table
 	source string
 }
 
 // age looks for the source at the start of the expiry index, among about as many keys as the source has. If it is not
-// there, age reads all of its keys. A wrong estimate costs time, but does not change the result.
+// there, age searches further or reads all of its keys, whichever seems cheaper. A wrong estimate costs time, but does
+// not change the result.
 func (s oldestKeySearch) age(ctx context.Context) (time.Duration, error) {
 	size, err := s.estimateSize(ctx)
 	if err != nil {
 		return 0, err
 	}
-	keys := `SELECT source, claimed_at, expires_at FROM ` + s.table
+	keys := `SELECT source, claimed_at, expires_at FROM ` + s.table.Quoted()
 	if size > maxKeysOfSmallSource {
 		age, err := s.ageAmong(ctx, `(`+keys+inOrderOfExpiry+` LIMIT $2) AS first_keys`, size)
 		if err != nil || age > 0 {
 			return age, err
+		}
+		isEarly, err := s.beginsEarly(ctx)
+		if err != nil {
+			return 0, err
+		}
+		if isEarly {
+			return s.ageAmong(ctx, s.table.Quoted())
 		}
 	}
 
@@ -79,7 +94,7 @@ func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
 	}
 	var text []byte
 	scan := func(rows *sql.Rows) error { return rows.Scan(&text) }
-	if err := s.forEachRow(ctx, scan, `EXPLAIN (FORMAT JSON) SELECT 1 FROM `+s.table+whereSourceIsFirstArgument); err != nil {
+	if err := s.forEachRow(ctx, scan, `EXPLAIN (FORMAT JSON) SELECT 1 FROM `+s.table.Quoted()+whereSourceIsFirstArgument); err != nil {
 		return 0, err
 	}
 	var explained [1]struct {
@@ -91,6 +106,24 @@ func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
 		return 0, fmt.Errorf("estimate the size of a source: %w", err)
 	}
 	return int64(explained[0].Plan.Rows), nil
+}
+
+// beginsEarly reports whether the keys that expire before the source's first are cheaper to read than its own. Those
+// cost at most as much as all later keys, whose pages they share.
+func (s oldestKeySearch) beginsEarly(ctx context.Context) (bool, error) {
+	storage, err := readStorage(ctx, s.q, s.table)
+	if err != nil {
+		return false, err
+	}
+	percent := 100 * sampledPages / float64(max(storage.Pages, sampledPages))
+	query := `
+WITH sampled AS (SELECT source, expires_at FROM ` + s.table.Quoted() + ` TABLESAMPLE SYSTEM ($2::text::real) REPEATABLE (0)),
+own AS (SELECT count(*) AS keys, min(expires_at) AS first_expiry FROM sampled` + whereSourceIsFirstArgument + `)
+SELECT keys, (SELECT count(*) FROM sampled WHERE expires_at < first_expiry), (SELECT count(*) FROM sampled WHERE expires_at >= first_expiry)
+FROM own`
+	var own, earlier, later int64
+	err = s.forEachRow(ctx, scanInto(&own, &earlier, &later), query, fmt.Sprint(percent))
+	return earlier < min(own*costOfOwnKey, later), err
 }
 
 // ageAmong returns the age of the source's key that expires first in a table or a subquery, or 0 if there is none.
