@@ -103,9 +103,10 @@ type Report struct {
 // For [Report.Backlog] it also counts all failures, and up to about 100,000 messages of the inbox. On Citus it reads all messages.
 // If it cannot read one of those two tables before the deadline of ctx, it reports [TableUnreadable], and does not fail.
 //
-// For [Report.OldestKeys] it sends a few queries per source, which normally read few keys. If a source began late, they
-// read all of its keys. These queries come last. Together they have 15 s, or half of the time that is
-// left before the deadline of ctx. A source that is not read by then has an [OldestKey.Problem], and Inspect does not fail.
+// For [Report.OldestKeys] it sends several queries per source, which normally read few keys. If a source began late, they
+// read all of its keys, or the older keys of other sources. These queries come last. Together they have 15 s, or half of
+// the time that is left before the deadline of ctx. A source that is not read by then has an [OldestKey.Problem], and
+// Inspect does not fail.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check of the keys
 // could not run: db is invalid or in a transaction, ctx is done, or the database returned an error.

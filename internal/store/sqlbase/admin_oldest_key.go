@@ -8,86 +8,117 @@ import (
 )
 
 // No index has both the source and a time, so there are two ways to find a source's oldest key. The index on claimed_at
-// is fast if few keys of other sources precede it. The primary key is fast if the source has few keys. This file
-// chooses by counting. SQLite's planner may have no statistics, and MySQL's underestimates a large source.
+// is fast if few keys of other sources precede it. The primary key is fast if the source has few keys. This file takes
+// turns with both. SQLite's planner may have no statistics, and MySQL's underestimates a large source.
 
 // OldestKeyLimits are the numbers of keys that decide which index is read. They do not affect the result.
 type OldestKeyLimits struct {
 	// SmallSource is the size up to which a source is always read whole.
 	SmallSource int
 
-	// LargeSource is the size above which a source is never read whole, because that could exceed the time limit.
+	// LargeSource is the size above which a source is never read whole, because that could take seconds.
 	LargeSource int
 
-	// Sample is how many keys of a source are read to learn roughly when it began.
-	Sample int
-
-	// OlderKeys is how many keys may precede the sample before a source is read whole instead.
-	OlderKeys int
+	// FirstStep is how many more keys of a source are counted in the first turn. Each further turn doubles it.
+	FirstStep int
 }
+
+// costOfOwnKey is about how many keys can be searched by time for the cost of reading one by its source. On SQLite that
+// reads a random page, and on MySQL the whole row.
+const costOfOwnKey = 8
+
+const findOldestKey = "find the oldest key"
 
 // OldestKeyAge implements store.Admin.
 func (a Admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
-	return a.FindOldestKeyAge(ctx, source, OldestKeyLimits{SmallSource: 10_000, LargeSource: 1_000_000, Sample: 1000, OlderKeys: 200_000})
+	return a.FindOldestKeyAge(ctx, source, OldestKeyLimits{SmallSource: 10_000, LargeSource: 250_000, FirstStep: 2000})
 }
 
 // FindOldestKeyAge is OldestKeyAge with the given limits.
 func (a Admin) FindOldestKeyAge(ctx context.Context, source string, limits OldestKeyLimits) (time.Duration, error) {
 	return ReadBounded(ctx, a, func(r Reader) (time.Duration, error) {
-		readWhole, err := r.shouldReadWholeSource(source, limits)
-		if err != nil {
-			return 0, err
-		}
-		oldest := "SELECT claimed_at FROM " + r.Keys.Name + " WHERE " + unindexedSource + " = ? ORDER BY claimed_at LIMIT 1"
-		if readWhole {
-			oldest = "SELECT MIN(claimed_at) FROM " + r.keysOfSource()
-		}
-		query := Query{
-			Operation: findOldestKey,
-			SQL:       "SELECT " + selectTime("("+oldest+")") + ", " + selectTime(r.Clock(0)),
-			Args:      []any{source},
-		}
-		var claimedAt, now storedTime
-		if err := r.Scan(query, &claimedAt, &now); err != nil || claimedAt == "" {
-			return 0, err
-		}
-		return store.KeyAge(claimedAt.time(), now.time()), nil
+		search := oldestKeySearch{Reader: r, source: source, uncounted: anyRow, unsearched: anyRow}
+		return search.age(limits)
 	})
 }
 
-const findOldestKey = "find the oldest key"
+// oldestKeySearch has a position in each index.
+type oldestKeySearch struct {
+	Reader
 
-func (r Reader) shouldReadWholeSource(source string, limits OldestKeyLimits) (bool, error) {
-	isSmall, err := r.hasAtMostKeys(source, limits.SmallSource)
-	if err != nil || isSmall {
-		return isSmall, err
-	}
-	isNearStart, err := r.beginsNearStart(source, limits)
-	if err != nil || isNearStart {
-		return false, err
-	}
-	return r.hasAtMostKeys(source, limits.LargeSource)
+	source string
+
+	// uncounted is the rest of the source in the primary key, and unsearched is the rest of the index on claimed_at.
+	uncounted  Condition
+	unsearched Condition
 }
 
-// hasAtMostKeys stops counting a source's keys at limit.
-func (r Reader) hasAtMostKeys(source string, limit int) (bool, error) {
-	var hasMore bool
-	query := Query{Operation: findOldestKey, SQL: "SELECT 1 FROM " + r.keysOfSource() + " LIMIT 1 OFFSET ?", Args: []any{source, limit}}
-	err := r.Scan(query, &hasMore)
-	return !hasMore, err
-}
-
-// beginsNearStart reports whether few keys of the table are older than the oldest in a sample of the source.
-func (r Reader) beginsNearStart(source string, limits OldestKeyLimits) (bool, error) {
-	sample := "(SELECT claimed_at FROM " + r.keysOfSource() + " LIMIT ?) AS sampled"
-	query := Query{Operation: findOldestKey, SQL: "SELECT " + selectTime("MIN(claimed_at)") + " FROM " + sample, Args: []any{source, limits.Sample}}
-	var oldestSampled storedTime
-	if err := r.Scan(query, &oldestSampled); err != nil || oldestSampled == "" {
-		return false, err
+// age searches the index on claimed_at until that has cost about as much as reading the whole source, and then reads it.
+func (s *oldestKeySearch) age(limits OldestKeyLimits) (time.Duration, error) {
+	counted := limits.SmallSource
+	hasMore, err := s.countNext(counted)
+	if err != nil {
+		return 0, err
 	}
-	beyondLimit, err := r.timeAtOffset("claimed_at", ascending, holds("claimed_at <", string(oldestSampled)), limits.OlderKeys)
-	return beyondLimit == "", err
+	for step := limits.FirstStep; hasMore && counted < limits.LargeSource; step *= 2 {
+		keys := min(step, limits.LargeSource-counted)
+		age, err := s.searchNext(keys * costOfOwnKey)
+		if err != nil || age > 0 {
+			return age, err
+		}
+		hasMore, err = s.countNext(keys)
+		if err != nil {
+			return 0, err
+		}
+		counted += keys
+	}
+	if hasMore {
+		return s.ageWithin(s.unsearched)
+	}
+	return s.ageOf("SELECT MIN(claimed_at) FROM "+s.Keys.Name+ForcePrimaryKey+" WHERE source = ?", s.source)
 }
 
-// keysOfSource follows FROM, and has the source as its parameter.
-func (r Reader) keysOfSource() string { return r.Keys.Name + ForcePrimaryKey + " WHERE source = ?" }
+// countNext skips the given number of the source's keys, and reports whether it has more.
+func (s *oldestKeySearch) countNext(keys int) (hasMore bool, err error) {
+	where := holds("source =", s.source).and(s.uncounted)
+	query := Query{
+		Operation: findOldestKey,
+		SQL:       "SELECT 1, event_id FROM " + s.Keys.Name + ForcePrimaryKey + " WHERE " + where.SQL + " ORDER BY event_id LIMIT 1 OFFSET ?",
+		Args:      where.ArgsWith(keys),
+	}
+	var nextID string
+	err = s.Scan(query, &hasMore, &nextID)
+	s.uncounted = holds("event_id >=", nextID)
+	return hasMore, err
+}
+
+// searchNext looks for the source among the next keys of the table, and returns 0 if it is not there. It includes all
+// keys that have the same time as the last.
+func (s *oldestKeySearch) searchNext(keys int) (time.Duration, error) {
+	window := s.unsearched
+	end, err := s.timeAtOffset("claimed_at", ascending, window, keys)
+	if err != nil {
+		return 0, err
+	}
+	if end != "" {
+		window = window.and(holds("claimed_at <=", string(end)))
+		s.unsearched = holds("claimed_at >", string(end))
+	}
+	return s.ageWithin(window)
+}
+
+// ageWithin returns the age of the source's oldest key in a range of claim times, or 0 if there is none.
+func (s *oldestKeySearch) ageWithin(window Condition) (time.Duration, error) {
+	where := window.and(holds(unindexedSource+" =", s.source))
+	return s.ageOf("SELECT claimed_at FROM "+s.Keys.Name+" WHERE "+where.SQL+" ORDER BY claimed_at LIMIT 1", where.args...)
+}
+
+// ageOf returns the age of the claim time that a subquery selects, or 0 if there is none.
+func (s *oldestKeySearch) ageOf(subquery string, args ...any) (time.Duration, error) {
+	query := Query{Operation: findOldestKey, SQL: "SELECT " + selectTime("("+subquery+")") + ", " + selectTime(s.Clock(0)), Args: args}
+	var claimedAt, now storedTime
+	if err := s.Scan(query, &claimedAt, &now); err != nil || claimedAt == "" {
+		return 0, err
+	}
+	return store.KeyAge(claimedAt.time(), now.time()), nil
+}
