@@ -22,7 +22,7 @@ func (a admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, 
 		if err := applyPlan(ctx, q, distributed, useExpiryIndex); err != nil {
 			return 0, err
 		}
-		if distributed { // With a limit on other sources' keys, each shard would send that many to the coordinator.
+		if distributed { // The search would make each shard send its first keys to the coordinator.
 			return search.ageAmong(ctx, a.table.Quoted())
 		}
 		return search.age(ctx)
@@ -33,8 +33,8 @@ const (
 	whereSourceIsFirstArgument = ` WHERE source = ($1::text::jsonb #>> '{}')`
 	inOrderOfExpiry            = ` ORDER BY expires_at, claimed_at`
 
-	// maxKeysOfSmallSource is the size up to which a source is read without trying the expiry index, which may begin with
-	// many deleted keys.
+	// maxKeysOfSmallSource is the estimated size up to which a source is read without trying the expiry index, which may
+	// begin with many deleted keys.
 	maxKeysOfSmallSource = 1000
 
 	// costOfOwnKey is about how many keys can be searched by expiry for the cost of reading one by its source, which can
@@ -89,7 +89,8 @@ func (s oldestKeySearch) age(ctx context.Context) (time.Duration, error) {
 // estimateSize asks the planner how many keys the source has. Counting them would read a page for each key that was
 // added or deleted since the last vacuum.
 func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
-	if err := setLocal(ctx, s.q, setting{"client_encoding", "UTF8"}); err != nil { // The plan contains the source's name.
+	// The plan contains the source's name, which another encoding could reject, or turn into invalid JSON.
+	if err := setLocal(ctx, s.q, setting{"client_encoding", "UTF8"}); err != nil {
 		return 0, err
 	}
 	var text []byte
@@ -108,8 +109,8 @@ func (s oldestKeySearch) estimateSize(ctx context.Context) (int64, error) {
 	return int64(explained[0].Plan.Rows), nil
 }
 
-// beginsEarly reports whether the keys that expire before the source's first are cheaper to read than its own. Those
-// cost at most as much as all later keys, whose pages they share.
+// beginsEarly reports whether the keys before the source's first are cheaper to read than the source. The source shares
+// its pages with the later keys, so it costs at most as much as they do. A source that the sample lacks is not early.
 func (s oldestKeySearch) beginsEarly(ctx context.Context) (bool, error) {
 	storage, err := readStorage(ctx, s.q, s.table)
 	if err != nil {
@@ -117,13 +118,17 @@ func (s oldestKeySearch) beginsEarly(ctx context.Context) (bool, error) {
 	}
 	percent := 100 * sampledPages / float64(max(storage.Pages, sampledPages))
 	query := `
-WITH sampled AS (SELECT source, expires_at FROM ` + s.table.Quoted() + ` TABLESAMPLE SYSTEM ($2::text::real) REPEATABLE (0)),
-own AS (SELECT count(*) AS keys, min(expires_at) AS first_expiry FROM sampled` + whereSourceIsFirstArgument + `)
-SELECT keys, (SELECT count(*) FROM sampled WHERE expires_at < first_expiry), (SELECT count(*) FROM sampled WHERE expires_at >= first_expiry)
-FROM own`
-	var own, earlier, later int64
-	err = s.forEachRow(ctx, scanInto(&own, &earlier, &later), query, fmt.Sprint(percent))
-	return earlier < min(own*costOfOwnKey, later), err
+WITH sampled AS (
+  SELECT source, row_number() OVER (` + inOrderOfExpiry + `) - 1 AS earlier_keys
+  FROM ` + s.table.Quoted() + ` TABLESAMPLE SYSTEM ($2::text::real) REPEATABLE (0)
+)
+SELECT count(*), coalesce(min(earlier_keys), 0), (SELECT count(*) FROM sampled) FROM sampled` + whereSourceIsFirstArgument
+	var own, earlier, total int64
+	if err := s.forEachRow(ctx, scanInto(&own, &earlier, &total), query, fmt.Sprint(percent)); err != nil {
+		return false, err
+	}
+	later := total - earlier
+	return earlier < min(own*costOfOwnKey, later), nil
 }
 
 // ageAmong returns the age of the source's key that expires first in a table or a subquery, or 0 if there is none.

@@ -19,7 +19,8 @@ type OldestKeyLimits struct {
 	// LargeSource is the size above which a source is never read whole, because that could take seconds.
 	LargeSource int
 
-	// FirstStep is how many more keys of a source are counted in the first turn. Each further turn doubles it.
+	// FirstStep is how many more keys of a source are counted in the first turn. It must be positive. Each further
+	// turn doubles it, to save round trips.
 	FirstStep int
 }
 
@@ -31,7 +32,7 @@ const findOldestKey = "find the oldest key"
 
 // OldestKeyAge implements store.Admin.
 func (a Admin) OldestKeyAge(ctx context.Context, source string) (time.Duration, error) {
-	return a.FindOldestKeyAge(ctx, source, OldestKeyLimits{SmallSource: 10_000, LargeSource: 250_000, FirstStep: 2000})
+	return a.FindOldestKeyAge(ctx, source, OldestKeyLimits{SmallSource: 10_000, LargeSource: 250_000, FirstStep: 8000})
 }
 
 // FindOldestKeyAge is OldestKeyAge with the given limits.
@@ -54,9 +55,10 @@ type oldestKeySearch struct {
 }
 
 // age searches the index on claimed_at until that has cost about as much as reading the whole source, and then reads it.
+// For a large source, it searches the rest of the index instead.
 func (s *oldestKeySearch) age(limits OldestKeyLimits) (time.Duration, error) {
 	counted := limits.SmallSource
-	hasMore, err := s.countNext(counted)
+	hasMore, err := s.skipOwnKeys(counted)
 	if err != nil {
 		return 0, err
 	}
@@ -66,7 +68,7 @@ func (s *oldestKeySearch) age(limits OldestKeyLimits) (time.Duration, error) {
 		if err != nil || age > 0 {
 			return age, err
 		}
-		hasMore, err = s.countNext(keys)
+		hasMore, err = s.skipOwnKeys(keys)
 		if err != nil {
 			return 0, err
 		}
@@ -78,8 +80,8 @@ func (s *oldestKeySearch) age(limits OldestKeyLimits) (time.Duration, error) {
 	return s.ageOf("SELECT MIN(claimed_at) FROM "+s.Keys.Name+ForcePrimaryKey+" WHERE source = ?", s.source)
 }
 
-// countNext skips the given number of the source's keys, and reports whether it has more.
-func (s *oldestKeySearch) countNext(keys int) (hasMore bool, err error) {
+// skipOwnKeys skips the given number of the source's keys, and reports whether it has more.
+func (s *oldestKeySearch) skipOwnKeys(keys int) (hasMore bool, err error) {
 	where := holds("source =", s.source).and(s.uncounted)
 	query := Query{
 		Operation: findOldestKey,
@@ -93,14 +95,15 @@ func (s *oldestKeySearch) countNext(keys int) (hasMore bool, err error) {
 }
 
 // searchNext looks for the source among the next keys of the table, and returns 0 if it is not there. It includes all
-// keys that have the same time as the last.
+// keys that have the same time as the last. Finding that time reads the range once more, but MySQL would copy a subquery
+// with a LIMIT to a temporary table.
 func (s *oldestKeySearch) searchNext(keys int) (time.Duration, error) {
 	window := s.unsearched
 	end, err := s.timeAtOffset("claimed_at", ascending, window, keys)
 	if err != nil {
 		return 0, err
 	}
-	if end != "" {
+	if end != "" { // Otherwise the window is the rest of the table.
 		window = window.and(holds("claimed_at <=", string(end)))
 		s.unsearched = holds("claimed_at >", string(end))
 	}
