@@ -26,18 +26,22 @@ change that too.
 
 To lengthen a retention:
 
-  1. Deploy it in the Config of every process, and pass it to any sweep or
-     doctor job. Sweepers that have it keep the existing keys too. On
-     PostgreSQL, run ANALYZE on the table before doctor gets it.
-  2. If a sweeper cannot get it, as in another service, run this command after
-     the last old process has stopped. Stop that sweeper until then.
+  1. If a sweeper cannot get the new retention, as in another service, stop it.
+  2. Deploy the retention in the Config of every process, and pass it to any
+     sweep job. Sweepers that have it keep the existing keys too.
+  3. If you stopped a sweeper, run this command after the last old process has
+     stopped. Then restart that sweeper.
+  4. On PostgreSQL, run ANALYZE on the table as its owner. Otherwise doctor can
+     report earlier sweeps as deleted-early.
+  5. Pass the retention to any doctor job. Raise a horizon only when the source
+     has a key of that age.
 
 To shorten a retention, run this before the deploy. A sweeper with a longer
 explicit retention still keeps the keys for that long.
 
 On PostgreSQL, the alert IdempotencyKeysDeletedEarly takes the key that expires
-first for the oldest. So it can fire if you reverse either order, and while this
-command lengthens a retention, until a run has finished after the deploy.
+first for the oldest. So it can fire while a source's keys have different
+retentions. To clear it, run this command to completion after the deploy.
 
 Keys are updated in small batches, and in-flight keys are skipped. It is safe to
 interrupt and rerun this.`,
