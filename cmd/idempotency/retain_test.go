@@ -60,7 +60,7 @@ func TestLengtheningARetentionBeforeTheDeployRaisesAFalseAlarm(t *testing.T) {
 // Keys are updated in the order of their IDs, so the newest are last if the IDs increase.
 func TestUnfinishedRetainRaisesAFalseAlarm(t *testing.T) {
 	t.Parallel()
-	requireRetainHelp(t, "until a run has finished")
+	requireRetainHelp(t, "run this command to completion")
 	const firstBatch = `INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, completed_at, expires_at)
 		SELECT source, event_id || n, payload_digest, claimed_at, completed_at, expires_at FROM idempotency_keys, generate_series(1, 4999) AS n;`
 	const rejectLastKey = "ALTER TABLE idempotency_keys ADD CONSTRAINT reject CHECK (event_id <> 'b') NOT VALID;"
