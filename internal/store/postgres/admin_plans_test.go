@@ -225,7 +225,7 @@ func TestOldestKeyDoesNotReadTheKeysOfOtherSources(t *testing.T) {
 	}
 }
 
-// Each source has a key on nearly every page since it began. Reading it whole is cheap only if it began late.
+// Each source has a key on every page while it is active. Reading it whole is cheap only if it began late, or soon ended.
 func TestOldestKeyOfASourceThatIsSpreadOverTheTable(t *testing.T) {
 	t.Parallel()
 	for name, expiry := range map[string]string{"with expiry times": "at + interval '720 hours'", "without": "NULL"} {
@@ -234,18 +234,19 @@ func TestOldestKeyOfASourceThatIsSpreadOverTheTable(t *testing.T) {
 			pool := newMigratedPool(t)
 			exec(t, pool, "ALTER TABLE idempotency_keys SET (autovacuum_enabled = off)",
 				`INSERT INTO idempotency_keys (source, event_id, payload_digest, claimed_at, expires_at)
-				SELECT CASE WHEN n >= 10000 AND n % 20 = 0 THEN 'early' WHEN n >= 90000 AND n % 2 = 1 THEN 'late' ELSE 'busy' END,
+				SELECT CASE WHEN n >= 20000 AND n % 20 = 0 THEN 'early' WHEN n >= 180000 AND n % 2 = 1 THEN 'late'
+					WHEN n BETWEEN 80000 AND 95000 AND n % 10 = 1 THEN 'brief' ELSE 'busy' END,
 					md5(n::text), sha256(''), at, `+expiry+`
-				FROM generate_series(1, 100000) AS n, LATERAL (SELECT now() - (100000 - n) * interval '17.28 seconds' AS at) AS claim`,
+				FROM generate_series(1, 200000) AS n, LATERAL (SELECT now() - (200000 - n) * interval '8.64 seconds' AS at) AS claim`,
 				"ANALYZE idempotency_keys")
 			var pages int64
 			requireNoError(t, pool.QueryRow("SELECT pg_relation_size('idempotency_keys') / 8192").Scan(&pages))
 
-			for source, want := range map[string]time.Duration{"early": 18 * day, "late": 2 * day} {
+			for source, want := range map[string]time.Duration{"early": 18 * day, "brief": 12 * day, "late": 2 * day} {
 				metered := &meteredPool{DB: pool}
 				age, err := newAdmin(t, metered, "idempotency_keys").OldestKeyAge(t.Context(), source)
-				if err != nil || age.Round(time.Hour) != want || metered.read.table > pages/2 {
-					t.Errorf("%s: got %v and %v after %d pages, want %v after half of %d", source, age, err, metered.read.table, want, pages)
+				if err != nil || age.Round(time.Hour) != want || metered.read.table > pages/3 {
+					t.Errorf("%s: got %v and %v after %d pages, want %v after a third of %d", source, age, err, metered.read.table, want, pages)
 				}
 			}
 		})
