@@ -70,7 +70,9 @@ var failureEntryPoints = map[string]failuresuite.EntryPoint{
 		return postPayload(t.Context(), id, webhook.EventID(db, trustedSender)(respondingWithError(db, handler)))
 	},
 	"IdempotencyKey": func(t *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {
-		return postPayload(t.Context(), id, webhook.IdempotencyKey(db, anyClient)(respondingWithError(db, handler)))
+		outcome := postPayload(t.Context(), id, webhook.IdempotencyKey(db, anyClient)(respondingWithError(db, handler)))
+		outcome.StoresRejections = true
+		return outcome
 	},
 
 	"Handle": func(t *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {

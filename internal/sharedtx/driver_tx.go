@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/goroutine"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
@@ -90,8 +91,19 @@ func (s *Subtx) checkIsolation(ctx context.Context, requested sql.IsolationLevel
 // nestedTx is the driver.Tx of a nested handler, or of a transaction that the application begins inside a handler.
 type nestedTx struct{ conn *conn }
 
-// Commit implements driver.Tx.
-func (tx nestedTx) Commit() error { return tx.end((*Subtx).commit) }
+// Commit implements driver.Tx. On PostgreSQL a nested handler has this handle as its tx. Its own Commit rolls it back, because
+// its caller could otherwise commit the key without the handler's later writes.
+func (tx nestedTx) Commit() error {
+	return tx.end(func(sub *Subtx) error {
+		supervisor, isSupervised := sub.Owner.(Supervisor)
+		if sub.isHandler && isSupervised && !supervisor.HandlerSucceeded() {
+			sub.rollback()
+			sub.reportRejection("", reasonEndedByHandler)
+			return errEndedByHandler
+		}
+		return sub.commit()
+	})
+}
 
 // Rollback implements driver.Tx.
 func (tx nestedTx) Rollback() error {
@@ -132,6 +144,8 @@ func (tx nestedTx) end(commitOrRollback func(*Subtx) error) error {
 type handlerTx struct{ subtx *Subtx }
 
 const reasonEndedByHandler = "the handler called Commit or Rollback on its own transaction; return nil or an error instead"
+
+var errEndedByHandler = fmt.Errorf("%w: %s", store.ErrCannotCommit, reasonEndedByHandler)
 
 // Commit implements driver.Tx.
 func (tx handlerTx) Commit() error {

@@ -82,6 +82,9 @@ func (s *Subtx) tryEnd(current *Subtx, started time.Time) (done bool, err error)
 	if err := t.RollbackCause(); err != nil {
 		return false, err
 	}
+	if s.rolledBack.Load() {
+		return false, errEndedByHandler
+	}
 	return true, nil
 }
 

@@ -26,6 +26,9 @@ type Supervisor interface {
 	// StatementRejected is called if a statement of the handler must not run. The transaction is then rollback-only.
 	StatementRejected(table, reason string)
 
+	// HandlerSucceeded reports whether the handler has returned, and its work may be committed.
+	HandlerSucceeded() bool
+
 	// RejectLateWrite returns the error for a write that arrives after the handler's work was rolled back.
 	RejectLateWrite(query string) error
 

@@ -79,12 +79,12 @@ func (r Router) Register(db *gorm.DB) error {
 	register(c.Raw().After("gorm:raw"), callbackSent, finishDirect)
 
 	// A statement is on GORM's own connection at the start of the chain, and again after its default transaction.
-	register(c.Create().Before("*"), callbackFirst, beforeAll)
-	register(c.Update().Before("*"), callbackFirst, beforeAll)
-	register(c.Delete().Before("*"), callbackFirst, beforeAll)
-	register(c.Query().Before("*"), callbackFirst, beforeAll)
-	register(c.Row().Before("*"), callbackFirst, beforeAll)
-	register(c.Raw().Before("*"), callbackFirst, beforeAll)
+	register(c.Create().Before("*"), callbackFirst, beforeAll(opCreate))
+	register(c.Update().Before("*"), callbackFirst, beforeAll(opUpdate))
+	register(c.Delete().Before("*"), callbackFirst, beforeAll(opDelete))
+	register(c.Query().Before("*"), callbackFirst, beforeAll(opQuery))
+	register(c.Row().Before("*"), callbackFirst, beforeAll(opRow))
+	register(c.Raw().Before("*"), callbackFirst, beforeAll(opRaw))
 
 	register(c.Create().After("gorm:commit_or_rollback_transaction"), callbackTxEnd, bypassStatementCache)
 	register(c.Update().After("gorm:commit_or_rollback_transaction"), callbackTxEnd, bypassStatementCache)
@@ -120,7 +120,7 @@ func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPo
 	db.Statement.SQL.WriteString(statement)
 	db.Statement.Vars = args
 
-	beforeAll(db)
+	beforeAll(opRaw)(db)
 	defer afterAll(opRaw)(db)
 	db.Callback().Raw().Get(callbackRoute)(db)
 	defer finishDirect(db)
@@ -135,10 +135,15 @@ func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPo
 // statements are not inspected.
 func needsRouting() bool { return !Idle() || sharedtx.HasOrphans() }
 
-// beforeAll is the callback that runs before all others.
-func beforeAll(db *gorm.DB) {
-	pinContext(db)
-	bypassStatementCache(db)
+// beforeAll returns the callback that runs before all others.
+func beforeAll(op operation) func(*gorm.DB) {
+	return func(db *gorm.DB) {
+		pinContext(db)
+		bypassStatementCache(db)
+		if db.Error != nil {
+			db.Error = CheckFailedBegin(db, string(op))
+		}
+	}
 }
 
 // beforeDefaultTx returns the callback that routes a write before GORM begins its default transaction.
@@ -170,5 +175,6 @@ func afterAll(op operation) func(*gorm.DB) {
 		releaseStatement(db)
 		recordExpiredStatement(db, op)
 		recordUnsentStatement(db)
+		recordHookError(db)
 	}
 }

@@ -45,6 +45,7 @@
 //   - context.go has the context keys of rule 2. inherited.go and original_context.go implement rule 3.
 //   - database.go tells rule 4 from rule 5, also for handles that share a gorm.Config, and resolver.go for dbresolver.
 //   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.
+//   - begin.go rejects the statements that follow a failed Begin, whose Commit would store the key without them.
 //   - escaped.go logs the writes that a rollback cannot reach.
 //
 // The life of a call:

@@ -199,7 +199,7 @@ func (s *Scope) releaseCallerTx() error {
 	s.callerTx.Root().Close()
 	cause := s.callerTx.RollbackCause()
 	if cause != nil {
-		_ = s.Conn.(gorm.TxCommitter).Rollback()
+		s.callerTx.AbortIfOpen(cause)
 	}
 	return cause
 }

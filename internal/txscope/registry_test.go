@@ -84,6 +84,7 @@ func routingAllocations(t *testing.T) float64 {
 	defer pool.Close()
 	db := &gorm.DB{Config: &gorm.Config{}, Statement: &gorm.Statement{ConnPool: newRoutingPool(pool), Context: t.Context()}}
 	beforeSend := Router{}.beforeSend(opQuery)
+	beforeAll := beforeAll(opQuery)
 	afterAll := afterAll(opQuery)
 	return testing.AllocsPerRun(100, func() {
 		beforeAll(db)

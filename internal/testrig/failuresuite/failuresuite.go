@@ -34,6 +34,9 @@ type Outcome struct {
 
 	// Text is that error's text, or the response.
 	Text string
+
+	// StoresRejections reports that the entry point commits a response with the status 422, as webhook.IdempotencyKey does.
+	StoresRejections bool
 }
 
 // Returned is the outcome of an entry point that returns an error. Applications also test it with errors.Is, so a skip

@@ -34,6 +34,10 @@ type fault struct {
 	// replacesErrors reports that the fault may have ended the transaction, so that the call returns an error of its own.
 	replacesErrors bool
 
+	// endsTransaction reports that the handler calls Commit or Rollback, which a standalone call on PostgreSQL can only log.
+	// It can also end an enclosing handler's transaction, which then cannot be skipped.
+	endsTransaction bool
+
 	// cause must be in the error or the log of a failed delivery. It is empty if the handler is the only one to get the
 	// error, as in plain GORM. logged must always be in the log, and skipWarning if a skip is acknowledged. All are patterns.
 	cause       string
@@ -57,7 +61,7 @@ var (
 	rowLocks = []testdb.Capability{testdb.RowLocks}
 )
 
-var faults = slices.Concat(expectedErrors, rejections, timedOutReads, temporaryFailures, innerCalls)
+var faults = slices.Concat(expectedErrors, rejections, failedBegins, ownEnds, timedOutReads, temporaryFailures, innerCalls)
 
 // expectedErrors tell the handler something about its event, so its result stands.
 var expectedErrors = []fault{
@@ -163,6 +167,87 @@ var rejections = []fault{
 		replacesErrors: true,
 		logged:         "the handler called Commit",
 	},
+}
+
+// failedBegins are stores that work on a pool's handle, and get the handler's tx.
+var failedBegins = []fault{
+	sampled(afterFailedBegin("Begin and Commit", func(tx *gorm.DB) error {
+		own := tx.Begin()
+		own.Create(&note{Text: Payload})
+		return own.Commit().Error
+	})),
+	afterFailedBegin("Begin and a deferred Commit", func(tx *gorm.DB) error {
+		own := tx.Begin()
+		defer own.Commit()
+		return own.Create(&note{Text: Payload}).Error
+	}),
+	afterFailedBegin("Begin, and Rollback before an error", func(tx *gorm.DB) error {
+		own := tx.Begin()
+		err := own.Create(&note{Text: Payload}).Error
+		own.Rollback()
+		return err
+	}),
+	afterFailedBegin("Begin and Commit in a hook", func(tx *gorm.DB) error {
+		return inHook(tx, func(tx *gorm.DB) error {
+			own := tx.Begin()
+			own.Create(&note{Text: Payload})
+			return own.Commit().Error
+		})
+	}),
+}
+
+func afterFailedBegin(name string, store func(tx *gorm.DB) error) fault {
+	return fault{
+		name:           name,
+		occur:          func(_ *cell, tx *gorm.DB) error { return onHandlersTx(tx, store) },
+		overrules:      afterRejection,
+		decision:       idempotency.Retry,
+		replacesErrors: true,
+		logged:         `create on notes at \S+faults.go:\d+.*a Begin that failed.*use Transaction instead`,
+	}
+}
+
+func sampled(f fault) fault {
+	f.inSample = true
+	return f
+}
+
+// ownEnds are handlers that end their own transaction.
+var ownEnds = []fault{
+	ownCommit("Commit midway", func(tx *gorm.DB) error {
+		tx.Commit()
+		return visit(tx, freeCustomer)
+	}),
+	ownCommit("Commit in a hook", func(tx *gorm.DB) error {
+		return inHook(tx, func(tx *gorm.DB) error { return tx.Commit().Error })
+	}),
+	ownCommit("deferred Commit", func(tx *gorm.DB) error {
+		defer tx.Commit()
+		return errOwn
+	}),
+	{
+		name: "Rollback before an error",
+		occur: func(_ *cell, tx *gorm.DB) error {
+			return onHandlersTx(tx, func(tx *gorm.DB) error {
+				tx.Rollback()
+				return errOwn
+			})
+		},
+		overrules:       []intent{commit},
+		replacesErrors:  true,
+		endsTransaction: true,
+	},
+}
+
+func ownCommit(name string, step func(tx *gorm.DB) error) fault {
+	return fault{
+		name:            name,
+		occur:           func(_ *cell, tx *gorm.DB) error { return onHandlersTx(tx, step) },
+		overrules:       afterRejection,
+		replacesErrors:  true,
+		endsTransaction: true,
+		logged:          "the handler called Commit.*return nil or an error instead",
+	}
 }
 
 // slowRead outlasts every deadline in this file.

@@ -214,6 +214,35 @@ func onSQLTx(tx *gorm.DB, use func(*sql.Tx) error) error {
 	return use(raw)
 }
 
+// onHandlersTx runs use on a handle in the handler's transaction. Behind a middleware, tx is a pool's handle instead.
+func onHandlersTx(tx *gorm.DB, use func(*gorm.DB) error) error {
+	if _, inTransaction := tx.Statement.ConnPool.(gorm.TxCommitter); inTransaction {
+		return use(tx)
+	}
+	return onSQLTx(tx, func(raw *sql.Tx) error {
+		own := tx.WithContext(tx.Statement.Context) // It has its own Statement.
+		own.Statement.ConnPool = raw
+		return use(own)
+	})
+}
+
+// hookedNote is a note with a hook.
+type hookedNote struct {
+	ID   uint
+	Text string
+
+	beforeCreate func(tx *gorm.DB) error
+}
+
+func (*hookedNote) TableName() string { return "notes" }
+
+func (n *hookedNote) BeforeCreate(tx *gorm.DB) error { return n.beforeCreate(tx) }
+
+// inHook runs step in the hook of a write on tx.
+func inHook(tx *gorm.DB, step func(*gorm.DB) error) error {
+	return tx.Create(&hookedNote{beforeCreate: step}).Error
+}
+
 // expired returns db with a deadline that has passed.
 func expired(db *gorm.DB) *gorm.DB {
 	ctx, cancel := context.WithTimeout(db.Statement.Context, 0)

@@ -7,11 +7,13 @@ import (
 	"strings"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // judge is the oracle:
 //
 //   - An acknowledged event or a stored response has its writes, unless the handler chose otherwise with correct information.
+//   - Permanent rolls back and ends the retries, unless it is overruled, or the entry point stores rejections.
 //   - A failure's cause is in the returned error, or in GORM's log at its default level, without the payload.
 func (c *cell) judge(outcome Outcome) {
 	c.t.Helper()
@@ -19,13 +21,33 @@ func (c *cell) judge(outcome Outcome) {
 	if c.seen == nil && !mayNotHaveStarted {
 		c.t.Fatalf("the fault did not occur; got %s: %s", outcome.Decision, outcome.Text)
 	}
-	c.judgeEffects(outcome)
-	c.judgeError(outcome)
+	if matches(writesMayBeMissing, c.log.String()) {
+		c.judgeUnpreventedEnd(outcome)
+	} else {
+		c.judgeEffects(outcome)
+		c.judgePermanent(outcome)
+		c.judgeError(outcome)
+	}
 	c.judgeCause(outcome)
 	if c.t.Failed() {
 		c.t.Logf("the handler saw: %v\nthe caller got %s: %s\nlog:\n%s", c.seen, outcome.Decision, outcome.Text, c.log)
 	}
 }
+
+const writesMayBeMissing = "writes may be missing"
+
+// judgeUnpreventedEnd checks a delivery whose log admits that the handler has ended its transaction.
+func (c *cell) judgeUnpreventedEnd(outcome Outcome) {
+	c.t.Helper()
+	if !c.fault.endsTransaction || !testdb.Of(c.t).Has(testdb.PostgreSQL) {
+		c.t.Error("the log says that writes may be missing, but that must be prevented here")
+	}
+	if outcome.Decision == idempotency.Ack && intentOf(c.returned) != skip {
+		c.t.Error("the event was acknowledged")
+	}
+}
+
+func (c *cell) storedKeys() int64 { return c.count("idempotency_keys", "event_id LIKE ?", "%"+c.id) }
 
 // isOverruled reports whether the handler lacked the information for its result.
 func (c *cell) isOverruled() bool { return slices.Contains(c.fault.overrules, intentOf(c.returned)) }
@@ -33,7 +55,7 @@ func (c *cell) isOverruled() bool { return slices.Contains(c.fault.overrules, in
 func (c *cell) judgeEffects(outcome Outcome) {
 	c.t.Helper()
 	asked := intentOf(c.returned)
-	keys := c.count("idempotency_keys", "event_id LIKE ?", "%"+c.id)
+	keys := c.storedKeys()
 	writes := c.count("notes", "text = ?", c.id)
 	acknowledged := outcome.Decision == idempotency.Ack
 	isFinal := acknowledged || outcome.Decision == idempotency.DeadLetter || keys > 0
@@ -44,8 +66,31 @@ func (c *cell) judgeEffects(outcome Outcome) {
 		c.t.Errorf("got %s with %d keys, want a retry", outcome.Decision, keys)
 	case acknowledged && writes == 0 && asked != skip:
 		c.t.Error("the event was acknowledged without its writes")
-	case !acknowledged && asked == skip && !c.isOverruled():
+	case !acknowledged && asked == skip && !c.isOverruled() && !c.fault.endsTransaction:
 		c.t.Error("the handler's informed skip was not acknowledged")
+	}
+}
+
+// judgePermanent checks a Permanent error that is not overruled.
+func (c *cell) judgePermanent(outcome Outcome) {
+	c.t.Helper()
+	if intentOf(c.returned) != deadLetter || c.isOverruled() {
+		return
+	}
+	stored := c.storedKeys() > 0
+	cannotBeStored := outcome.StoresRejections && slices.Contains(c.fault.overrules, commit)
+	asksForRetry := outcome.Err == nil && errors.Is(c.returned, idempotency.ErrInFlight) // Over HTTP, its status takes precedence.
+	if cannotBeStored || asksForRetry {
+		if stored {
+			c.t.Error("after Permanent, got a key, want a rollback")
+		}
+		return
+	}
+	if stored != outcome.StoresRejections {
+		c.t.Errorf("after Permanent, got a key: %t, want %t", stored, outcome.StoresRejections)
+	}
+	if outcome.Decision != idempotency.DeadLetter {
+		c.t.Errorf("after Permanent, got %s, want %s", outcome.Decision, idempotency.DeadLetter)
 	}
 }
 
