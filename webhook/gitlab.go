@@ -2,10 +2,12 @@ package webhook
 
 import (
 	"bytes"
+	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
@@ -40,15 +42,32 @@ func GitLab(tokens ...string) Sender {
 		ID:         gitLabID,
 		providerID: gitLabID,
 		Verify: func(header http.Header, body []byte) error {
-			if containsConstantTime(tokens, header.Get("X-Gitlab-Token")) {
+			if hasSecretToken(header, tokens) {
 				return nil
 			}
+			// Under Svix's header names, the signature would not cover the ID that gitLabID reads.
 			return verifyStandard(keys, header, body)
 		},
 		ResendHorizon:  7 * day,
 		MaxBody:        25 << 20,
 		redactsResends: true,
 	}
+}
+
+// hasSecretToken reports whether a request has one of tokens. The user chooses a secret token, so it may have commas, at which
+// AWS's adapter for Lambda splits it. That adapter also removes the spaces around them.
+func hasSecretToken(header http.Header, tokens []string) bool {
+	const name = "X-Gitlab-Token"
+	if containsConstantTime(tokens, header.Get(name)) {
+		return true
+	}
+	return slices.ContainsFunc(tokens, func(token string) bool {
+		parts := strings.Split(token, ",")
+		for i, part := range parts {
+			parts[i] = strings.Trim(part, " ")
+		}
+		return hmac.Equal([]byte(strings.Join(parts, ",")), []byte(headerWithCommas(header, name)))
+	})
 }
 
 func gitLabID(header http.Header, body []byte) (string, error) {

@@ -137,6 +137,16 @@ func repeatsEvery(parts []string, period int) bool {
 	})
 }
 
+// headerWithCommas returns a header whose value is known to have a comma. AWS's adapter for Lambda splits such a header into
+// several values. If any value still has a comma, the header was repeated instead, and only its first line counts.
+func headerWithCommas(header http.Header, name string) string {
+	values := header.Values(name)
+	if slices.ContainsFunc(values, func(value string) bool { return strings.Contains(value, ",") }) {
+		return values[0]
+	}
+	return strings.Join(values, ",")
+}
+
 // mediaType returns the Content-Type in lower case and without parameters, or "" if it is malformed.
 func mediaType(header http.Header) string {
 	name, _, _ := mime.ParseMediaType(header.Get("Content-Type")) // An invalid parameter does not affect the name.

@@ -28,7 +28,7 @@ func Stripe(secrets ...string) Sender {
 		ID:         id,
 		providerID: id,
 		Verify: func(header http.Header, body []byte) error {
-			timestamp, parts := parseSignatureHeader(header.Get("Stripe-Signature"), ",", "t=")
+			timestamp, parts := parseSignatureHeader(headerWithCommas(header, "Stripe-Signature"), ",", "t=")
 			signature := timestampedSignature{
 				timestamp:    timestamp,
 				signedPrefix: timestamp + ".",

@@ -34,7 +34,7 @@ func StandardWebhooks(source string, secrets ...string) Sender {
 		Source:     source,
 		ID:         id,
 		providerID: id,
-		Verify:     func(header http.Header, body []byte) error { return verifyStandard(keys, header, body) },
+		Verify:     func(header http.Header, body []byte) error { return verifyStandard(keys, standardHeader(header), body) },
 		Reply: func(header http.Header, _ []byte) *Reply {
 			challenge := header.Get(standardwebhooks.HeaderWebhookChallenge)
 			if challenge == "" {
@@ -60,11 +60,17 @@ func standardKey(name, secret string) *standardwebhooks.Webhook {
 	return key
 }
 
-// verifyStandard returns nil if the request is signed with one of keys, and otherwise the error for the last key.
+// verifyStandard returns nil if the request is signed with one of keys, and otherwise the error for the last key. It reads
+// only the specification's header names.
 func verifyStandard(keys []*standardwebhooks.Webhook, header http.Header, body []byte) error {
+	signed := http.Header{}
+	signed.Set(standardwebhooks.HeaderWebhookID, header.Get(standardwebhooks.HeaderWebhookID))
+	signed.Set(standardwebhooks.HeaderWebhookTimestamp, header.Get(standardwebhooks.HeaderWebhookTimestamp))
+	signed.Set(standardwebhooks.HeaderWebhookSignature, headerWithCommas(header, standardwebhooks.HeaderWebhookSignature))
+
 	err := errors.New("the request does not match any of the configured tokens")
 	for _, key := range keys {
-		err = key.Verify(body, standardHeader(header))
+		err = key.Verify(body, signed)
 		if err == nil {
 			return nil
 		}

@@ -56,7 +56,7 @@ func verifyTwilio(configured *url.URL, tokens []string, r *http.Request, body []
 		return err
 	}
 	algorithm := sha1.New
-	if strings.Contains(r.Header.Get("X-Twilio-Webhooks-Signature-Settings"), "algorithm=HMAC_SHA256") {
+	if strings.Contains(headerWithCommas(r.Header, "X-Twilio-Webhooks-Signature-Settings"), "algorithm=HMAC_SHA256") {
 		algorithm = sha256.New
 	}
 	signedFields := []byte(fields)

@@ -3,6 +3,14 @@ package main
 // webhookMutants cover the webhook handler and the HTTP middleware.
 var webhookMutants = []mutant{
 	{
+		name:  "gitlab-accepts-svix-headers",
+		file:  "webhook/gitlab.go",
+		old:   "verifyStandard(keys, header, body)",
+		new:   "verifyStandard(keys, standardHeader(header), body)",
+		pkg:   "tests/webhook",
+		tests: []string{"TestSignedEventIDCannotBeSwapped"},
+	},
+	{
 		name:  "client-cancels-a-started-handler",
 		file:  "webhook/grace.go",
 		old:   "time.After(gracePeriod)",
