@@ -1,4 +1,4 @@
-// The system tests: the stress test, the tests of released versions, and the comparison with the webhook providers' SDKs.
+// The system tests: the stress test, the tests of released versions, and those with the webhook providers' SDKs and Lambda's adapters.
 // The module keeps their dependencies out of the library's, and is not published.
 //
 // The stress test needs GORM 1.30 for DefaultTransactionTimeout. Keep GORM and its drivers at the versions of
@@ -11,6 +11,8 @@ require (
 	connectrpc.com/connect v1.18.1
 	github.com/PaddleHQ/paddle-go-sdk/v4 v4.1.0
 	github.com/anishathalye/porcupine v1.3.1
+	github.com/aws/aws-lambda-go v1.55.1
+	github.com/awslabs/aws-lambda-go-api-proxy v0.16.2
 	github.com/go-sql-driver/mysql v1.11.0
 	github.com/google/go-github/v85 v85.0.0
 	github.com/gorm-idempotency/idempotency v0.0.0

@@ -1,0 +1,27 @@
+package lambda_test
+
+import (
+	"net/http"
+	"strings"
+)
+
+// This file is a copy of the manual's code, which TestCodeIsAsPrinted checks.
+
+func restoreRequest(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		for name, values := range r.Header {
+			if name != "Cookie" {
+				r.Header.Set(name, strings.Join(values, ","))
+			}
+		}
+		r.RequestURI = r.URL.RequestURI()
+		next.ServeHTTP(w, r)
+	})
+}
+
+func sortQuery(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		r.URL.RawQuery = r.URL.Query().Encode()
+		next.ServeHTTP(w, r)
+	})
+}
