@@ -98,8 +98,14 @@ func (e endpoint) responseLimit() int {
 // errHandlerAborted is logged for a handler that did not return. The server then closes the connection.
 var errHandlerAborted = errors.New("the handler panicked or called runtime.Goexit")
 
-// noResponse is the status that is logged if no response was written.
-const noResponse = 0
+// These take the place of a status in the log.
+const (
+	// noResponse means that no response was written.
+	noResponse = 0
+
+	// unknownStatus means that other code responds, such as a router's error handler.
+	unknownStatus = -1
+)
 
 // process runs handle for a delivery, unless it is a duplicate. It logs a panic or runtime.Goexit without stopping it.
 func (e endpoint) process(r *http.Request, d delivery, handle txFunc) (*idempotency.Result, error) {
@@ -168,7 +174,7 @@ func writeResponse(w http.ResponseWriter, status int, header http.Header, body [
 // fail responds to a request that failed or was rejected, and reports it.
 func (e endpoint) fail(w http.ResponseWriter, r *http.Request, event Event, err error) {
 	status := writeProblem(w, r, err, e.inFlightStatus)
-	e.logFailure(r, event, status, err)
+	e.logFailure(r, event, statusSentBy(w, status), err)
 	switch {
 	case errors.Is(err, errVerifierUnavailable):
 		e.observe(r.Context(), idempotency.Observation{Kind: idempotency.Failed, Source: event.Source, Err: err})
@@ -188,7 +194,7 @@ func (e endpoint) logFailure(r *http.Request, event Event, status int, err error
 		logline.Infof(ctx, e.db.Logger, "%s", line)
 	case disconnected && !e.logsDisconnects:
 		return
-	case isClientError:
+	case isClientError, errors.Is(err, errReportedToRouter): // The router's error handler often sends a 4xx.
 		logline.Warnf(ctx, e.db.Logger, "%s", line)
 	default:
 		logline.Errorf(ctx, e.db.Logger, "%s", line)
@@ -200,9 +206,12 @@ func failureLine(r *http.Request, event Event, status int, err error) string {
 	if event.ID != "" {
 		line += fmt.Sprintf("event %.255q of ", event.ID)
 	}
-	if status == noResponse {
+	switch status {
+	case noResponse:
 		line += fmt.Sprintf("source %q returned no response: %v", event.Source, err)
-	} else {
+	case unknownStatus:
+		line += fmt.Sprintf("source %q failed: %v", event.Source, err)
+	default:
 		line += fmt.Sprintf("source %q returned %d: %v", event.Source, status, err)
 	}
 	if errors.Is(err, idempotency.ErrReentrant) {

@@ -185,7 +185,7 @@ func (x *exchange) explainRollback(ctx context.Context, state *handlerState) err
 	case x.asksForRetry(state):
 		return fmt.Errorf("%w: an inner call was in flight", errRolledBack)
 	case failure != nil && failure.writtenStatus < http.StatusBadRequest:
-		return fmt.Errorf("%w: it returned an error to the router, whose error handler may have sent another status", errRolledBack)
+		return fmt.Errorf("%w: %w", errRolledBack, errReportedToRouter)
 	}
 	return errRolledBack
 }
@@ -201,12 +201,13 @@ func (x *exchange) reply(result *idempotency.Result, err error) {
 		x.handler.respond(x.w, response.status, response.firstHeader(), response.body.Bytes())
 	case errors.Is(err, errRolledBack) && handlerRan:
 		writeResponse(x.w, response.status, response.sent, response.body.Bytes())
-		x.handler.logFailure(x.r, x.delivery.event(), response.status, err)
+		x.handler.logFailure(x.r, x.delivery.event(), statusSentBy(x.w, response.status), err)
 	case errors.Is(err, errResponseBypassed) && response.bypassed():
 		// The handler has written directly to the client, which must not see a success that was rolled back. A deadline
 		// in the past makes the pending writes fail.
 		_ = http.NewResponseController(x.w).SetWriteDeadline(time.Unix(1, 0))
-		x.handler.fail(x.w, x.r, x.delivery.event(), err)
+		writeProblem(x.w, x.r, err, x.handler.inFlightStatus)
+		x.handler.logFailure(x.r, x.delivery.event(), unknownStatus, err)
 	default:
 		x.handler.fail(x.w, x.r, x.delivery.event(), err)
 	}

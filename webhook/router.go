@@ -26,7 +26,7 @@ import (
 // The handler's writes are rolled back and nothing is stored, regardless of any [CommitRule]. If the handler has
 // written a response with a status of 400 or above, it is sent. Otherwise the middleware sends nothing, and the router
 // must respond to the error: a successful response is discarded, and headers that were set without a response are kept.
-// status is what the router is expected to respond with. It is only logged.
+// status is what the router is expected to respond with. It is neither sent nor logged, because the router may choose another.
 func Rollback(w http.ResponseWriter, status int) {
 	rec, ok := w.(*recorder)
 	if !ok {
@@ -71,6 +71,17 @@ type discardWriter struct {
 func (w discardWriter) Header() http.Header          { return w.header }
 func (discardWriter) WriteHeader(int)                {}
 func (discardWriter) Write(data []byte) (int, error) { return len(data), nil }
+
+// statusSentBy returns a status that was written to w, or unknownStatus if the router responds instead.
+func statusSentBy(w http.ResponseWriter, status int) int {
+	if _, discards := w.(discardWriter); discards {
+		return unknownStatus
+	}
+	return status
+}
+
+// errReportedToRouter explains a rollback for which the middleware knows neither the cause nor the response.
+var errReportedToRouter = errors.New("it reported an error to the router, whose error handler chooses the response")
 
 const routerAdvice = "; with gin, Echo or Fiber, use the module idempotencygin, idempotencyecho, idempotencyecho4 or " +
 	`idempotencyfiber in github.com/gorm-idempotency/idempotency/contrib: see docs/http-middleware.md#routers`

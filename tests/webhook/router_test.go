@@ -3,12 +3,15 @@ package webhook_test
 import (
 	"net/http"
 	"net/http/httptest"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -39,6 +42,42 @@ func TestResponseThatBypassesMiddlewareRollsBack(t *testing.T) {
 		log := strings.Join(logs.lines, "\n")
 		if !strings.Contains(log, "idempotencygin") {
 			t.Errorf("got log %q, want the names of the router modules", log)
+		}
+		if strings.Contains(log, "returned 500") {
+			t.Errorf("got log %q, want no status, because the client has received none", log)
+		}
+	})
+}
+
+// gin's module expects 500 for every c.Error, although the application's error handler often sends 400 or 404.
+func TestLogNamesOnlyAStatusThatTheMiddlewareSends(t *testing.T) {
+	t.Parallel()
+	tests := map[string]struct {
+		written int
+		timeout time.Duration
+		want    string
+	}{
+		"no response":    {want: `\[warn\] webhook: .* source "http" failed: .* the router`},
+		"success":        {written: http.StatusCreated, want: `\[warn\] webhook: .* source "http" failed: .* the router`},
+		"timeout":        {timeout: 100 * time.Millisecond, want: `\[error\] webhook: .* source "http" failed: .*HandlerTimeout`},
+		"error response": {written: http.StatusNotFound, want: `\[warn\] webhook: .* source "http" returned 404: `},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, test := range tests {
+			db, logs := logged(openWith(t, idempotency.Config{HandlerTimeout: test.timeout}))
+			handler := webhook.IdempotencyKey(db, sameOwner)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if test.timeout > 0 {
+					<-r.Context().Done()
+				}
+				if test.written != 0 {
+					w.WriteHeader(test.written)
+				}
+				webhook.Rollback(w, http.StatusInternalServerError)
+			}))
+			send(handler, http.MethodPost, "/", "", "Idempotency-Key", "1")
+			if !regexp.MustCompile(test.want).MatchString(logs.String()) {
+				t.Errorf("%s: got log %q, want %q", name, logs, test.want)
+			}
 		}
 	})
 }
