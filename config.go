@@ -123,7 +123,8 @@ type Config struct {
 	// error such as gorm.ErrRecordNotFound, or the error's Go type. A panic's value is never stored there.
 	//
 	// With either setting, an error that has a method Reason() string is recorded as the first 200 characters of its
-	// result. The setting does not apply to the inbox, which always stores the text.
+	// result. The setting does not apply to the inbox, which always stores the text. HTTP middleware does not pass its
+	// handler's error on, so neither the setting nor the method applies to that error.
 	StoreErrorText bool
 }
 

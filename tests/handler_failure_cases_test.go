@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"syscall"
 	"testing"
@@ -251,5 +252,24 @@ func TestHandlersOwnResponseToACallInFlightDecides(t *testing.T) {
 			assertStatus(t, postForResponse(t.Context(), id, endpoint).Code, status)
 			assertOrderCount(t, db, id, stored)
 		}
+	}, testdb.RowLocks)
+}
+
+// The handler reports each item's error in its own response, so the 409 of webhook.Error is not the request's.
+func TestItemInFlightDoesNotRollBackTheRequest(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		db := openDB(t, dbOptions{dsn: dsn})
+		testsql.HoldKey(t, dsn, "s", "payment")
+		endpoint := webhook.IdempotencyKey(db, anyClient)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			assertNoError(t, writeOrder(db.WithContext(r.Context())))
+			item := httptest.NewRecorder()
+			webhook.Error(item, r, viaDo(db.WithContext(r.Context()), "payment", noopHandler))
+			assertStatus(t, item.Code, http.StatusConflict)
+			w.WriteHeader(http.StatusMultiStatus)
+		}))
+		assertStatus(t, postForResponse(t.Context(), "e", endpoint).Code, http.StatusMultiStatus)
+		assertOrderCount(t, db, "e", 1)
 	}, testdb.RowLocks)
 }

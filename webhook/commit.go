@@ -15,6 +15,7 @@ import (
 //
 // It replaces the default rule, so it should check the status too. A 5xx response, the 409 of [Error], and a failed gRPC,
 // gRPC-Web or Connect streaming call never commit. header includes the trailers. The rule must not modify header or body.
+// If it panics, the writes are rolled back, and the response is not sent.
 type CommitRule func(status int, header http.Header, body []byte) bool
 
 // CommitIf sets the rule that decides which responses commit under [IdempotencyKey].

@@ -96,6 +96,9 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 //   - If another call has also succeeded, the delivery fails, because a loop over events may have stopped early.
 //   - If err also wraps the failure of another call, the delivery fails with that error.
 //
+// Behind IdempotencyKey, the 400 and the 422 are ordinary responses, even for a Permanent error: they commit the handler's
+// earlier writes, and are stored. To roll them back, use [CommitIf].
+//
 // A router's central error handler runs after the rollback, so its 200 for a skip never commits. The modules in contrib
 // pass it only the skips that Do would return.
 func Error(w http.ResponseWriter, r *http.Request, err error) {

@@ -73,13 +73,17 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 //	mux.Handle("POST /orders", webhook.IdempotencyKey(gormDB, customerID)(createOrder))
 //
 // Install it after authentication, directly around a handler that writes through db.WithContext(r.Context()). A request
-// holds a database connection and its row locks until the handler returns, so avoid slow calls to other services.
+// holds a database connection and its row locks until the handler returns, so avoid slow calls to other services,
+// and any call to your own server, which needs a second connection.
 // Middleware that begins a transaction for each request must run inside this one.
 //
 // A response below 500 commits the handler's writes and is stored, except for 401, 403, 408, 425 and 429. Those roll
 // back, so that a retry with a new token does not receive the old rejection. [CommitIf] replaces this rule. A 5xx
 // response, a panic, the 409 of [Error], and a failed gRPC, gRPC-Web or Connect streaming call always roll back. Writes that
 // bypass GORM are not rolled back, nor are those of an existing worker goroutine that does not receive the context.
+//
+// A failure with any other status, such as 200 or 400, commits the handler's earlier writes, and is replayed. If your handlers
+// report failures like that, pass CommitIf a rule from docs/http-middleware.md#recognizing-failures.
 //
 // The middleware's own error responses are those of [Error]. IdempotencyKey panics if db does not have the plugin or
 // owner is nil.
@@ -93,8 +97,8 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // stored under the source "http", with an ID such as `POST /orders "ann" 8e03978e`. That ID is limited to 1,024 bytes,
 // of which the client's key can always have 511. A key that does not fit is rejected with 400.
 //
-// A retry must have the same query and body. Multipart forms are compared by their fields and files, and other bodies
-// byte for byte, unless Config.Sources sets a digest for "http".
+// A retry must have the same query and body. Multipart forms are compared by their fields and files, in order, and other
+// bodies byte for byte, unless Config.Sources sets a digest for "http".
 //
 // # Disconnects
 //
@@ -125,7 +129,7 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 //
 // net/http, chi and gorilla/mux use the middleware directly. For gin, Echo and Fiber, use their modules in
 // github.com/gorm-idempotency/idempotency/contrib. General-purpose adapters hide the handler's response or error, so
-// such a request is rolled back.
+// a success is rolled back, or a failure is stored as an empty 200.
 func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Option) func(http.Handler) http.Handler {
 	if owner == nil {
 		panic("webhook: IdempotencyKey: owner is nil: pass a function that returns the ID of the authenticated caller")

@@ -45,6 +45,7 @@ var tests = map[string]func(*fixture){
 	"failures":           testFailures,
 	"error headers":      testErrorHeaders,
 	"commit rule":        testCommitRule,
+	"commit rule panics": testCommitRulePanics,
 	"form":               testForm,
 	"multipart form":     testMultipartForm,
 	"compressed request": testCompressedRequest,
@@ -501,6 +502,18 @@ func testCommitRule(f *fixture) {
 			f.expectCounts(2, 1)
 		})
 	}
+}
+
+// The manual's rule panics for a response that it does not understand, so that the client gets no false success.
+func testCommitRulePanics(f *fixture) {
+	rule := func(int, http.Header, []byte) bool { panic(errFailed) }
+	f.start(f.createOrder, Guard{Options: []webhook.Option{webhook.CommitIf(rule)}})
+	got := f.send(request{})
+	f.expectStatus(got, http.StatusInternalServerError)
+	if strings.Contains(got.body, "tea") {
+		f.t.Errorf("got body %q, want none of the handler's response", got.body)
+	}
+	f.expectCounts(1, 0)
 }
 
 func testForm(f *fixture) {
