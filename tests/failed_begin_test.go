@@ -71,7 +71,24 @@ func TestStatementAfterAFailedBeginReturnsBothErrors(t *testing.T) {
 		err := viaDo(openDB(t, dbOptions{}), "e", func(tx *gorm.DB) error { return writeOrder(tx.Begin()) })
 		assertError(t, err, idempotency.ErrRefused)
 		assertError(t, err, gorm.ErrInvalidTransaction)
+		if count := strings.Count(fmt.Sprint(err), beginRemedy); count != 1 {
+			t.Errorf("got %v, want the remedy once", err)
+		}
 	})
+}
+
+func TestWriteAfterTheEarlyRollbackReturnsItsCause(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		assertDecision(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			_ = saveOrder(tx)
+			assertError(t, writeOrder(tx), idempotency.ErrRefused)
+			assertError(t, writeOrder(db.WithContext(tx.Statement.Context)), idempotency.ErrRefused)
+			return nil
+		}), idempotency.Retry)
+		assertOrderCount(t, db, "e", 0)
+	}, testdb.PostgreSQL)
 }
 
 func assertLastErrorLogged(t *testing.T, logs *logRecorder, texts ...string) {
@@ -280,6 +297,38 @@ func TestHookThatReturnsErrInvalidTransactionIsNoFailedBegin(t *testing.T) {
 		if lines := logs.linesAt("warn", "error"); strings.Contains(fmt.Sprint(lines), "Begin") {
 			t.Errorf("got %q, want no advice about Begin", lines)
 		}
+	})
+}
+
+// The callback does not check for an earlier error, so its statement inherits the hook's.
+func TestHookErrorThatReachesAnAuditCallbackIsNoFailedBegin(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, db.Callback().Create().After("gorm:after_create").Register("audit", func(db *gorm.DB) {
+			db.Session(&gorm.Session{NewDB: true}).Exec("INSERT INTO orders (event) VALUES ('audit')")
+		}))
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			assertError(t, tx.Create(&transferLeg{}).Error, gorm.ErrInvalidTransaction)
+			return writeOrder(tx)
+		}))
+		assertOrderCount(t, db, "e", 1)
+	})
+}
+
+// gorm.io/gen takes only the connection from the result of Begin, so its statements run, and only its Commit is noticed.
+func TestCommitAfterAnUnnoticedBeginLogsTheRemedy(t *testing.T) {
+	t.Parallel()
+	eachOf(t, []string{"Do", "joined", "nested", "DoBatch"}, func(t *testing.T, enter entryPoint) {
+		logs := &logRecorder{}
+		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
+		err := enter(db, "e", func(tx *gorm.DB) error {
+			return inOwnTransaction(tx, func(*gorm.DB) error { return writeOrder(tx) })
+		})
+		if err == nil {
+			t.Error("the call succeeded")
+		}
+		assertLastErrorLogged(t, logs, beginRemedy)
 	})
 }
 

@@ -185,7 +185,7 @@ func (x *exchange) explainRollback(ctx context.Context, state *handlerState) err
 	case x.asksForRetry(state):
 		return fmt.Errorf("%w: an inner call was in flight", errRolledBack)
 	case failure != nil && failure.writtenStatus < http.StatusBadRequest:
-		return fmt.Errorf("%w: %w", errRolledBack, errReportedToRouter)
+		return errReportedToRouter
 	}
 	return errRolledBack
 }

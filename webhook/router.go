@@ -80,8 +80,16 @@ func statusSentBy(w http.ResponseWriter, status int) int {
 	return status
 }
 
-// errReportedToRouter explains a rollback for which the middleware knows neither the cause nor the response.
-var errReportedToRouter = errors.New("it reported an error to the router, whose error handler chooses the response")
+// errReportedToRouter is the errRolledBack for which the middleware knows neither the cause nor the response.
+var errReportedToRouter error = reportedToRouterError{}
+
+type reportedToRouterError struct{}
+
+func (reportedToRouterError) Error() string {
+	return "webhook: the handler reported an error to the router, so it was rolled back, and any response with a status below 400 was discarded"
+}
+
+func (reportedToRouterError) Unwrap() error { return errRolledBack }
 
 const routerAdvice = "; with gin, Echo or Fiber, use the module idempotencygin, idempotencyecho, idempotencyecho4 or " +
 	`idempotencyfiber in github.com/gorm-idempotency/idempotency/contrib: see docs/http-middleware.md#routers`

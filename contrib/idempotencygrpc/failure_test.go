@@ -73,7 +73,7 @@ func TestNoFailureIsAcknowledgedOrHidden(t *testing.T) {
 			})
 			isInterceptorsOwn := err != nil && errors.Unwrap(err) == nil && status.Code(err) != codes.Unknown
 			if isInterceptorsOwn {
-				return failuresuite.Outcome{Decision: idempotency.Retry, Text: err.Error()}
+				return failuresuite.Outcome{Decision: idempotency.Retry, Text: err.Error(), HidesRefusals: true}
 			}
 			return failuresuite.Returned(err)
 		})

@@ -143,7 +143,8 @@ func (tx nestedTx) end(commitOrRollback func(*Subtx) error) error {
 // or roll it back makes the transaction rollback-only.
 type handlerTx struct{ subtx *Subtx }
 
-const reasonEndedByHandler = "the handler called Commit or Rollback on its own transaction; return nil or an error instead"
+const reasonEndedByHandler = "the handler called Commit or Rollback on its own transaction; return nil or an error instead; " +
+	"if that call follows a Begin on tx, use Transaction instead of Begin and Commit"
 
 var errEndedByHandler = fmt.Errorf("%w: %s", store.ErrCannotCommit, reasonEndedByHandler)
 

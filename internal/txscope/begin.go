@@ -44,8 +44,8 @@ func hasInvalidTransactionError(db *gorm.DB) bool {
 	return errors.Is(db.Error, gorm.ErrInvalidTransaction) && !db.DryRun && !Idle()
 }
 
-// recordHookError is called after a statement. If it has gorm.ErrInvalidTransaction and was not rejected, a hook has returned
-// that error for a purpose of its own. GORM passes it on to other statements, such as those for a model's next association.
+// recordHookError is called after each phase of a statement's hooks. If the statement has gorm.ErrInvalidTransaction and was not
+// rejected, a hook has returned that error. GORM passes it on to other statements, such as those for a model's next association.
 func recordHookError(db *gorm.DB) {
 	if !hasInvalidTransactionError(db) {
 		return
@@ -72,6 +72,8 @@ func (s *Scope) withAbortCause(err error) error {
 		return err
 	case err == nil:
 		return cause
+	case errors.Is(err, s.Rejection()):
+		return fmt.Errorf("%w: %w", store.ErrAbortedByRejection, err)
 	}
 	return fmt.Errorf("%w; the handler then returned: %w", cause, err)
 }

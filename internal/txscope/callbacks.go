@@ -163,6 +163,7 @@ func (r Router) beforeSend(op operation) func(*gorm.DB) {
 			return
 		}
 		if needsRouting() {
+			recordHookError(db)
 			r.route(db, op)
 		}
 		r.rejectFailedContext(db, op) // This must follow route, which waits for a transaction that is ending.

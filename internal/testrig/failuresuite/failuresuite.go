@@ -37,6 +37,9 @@ type Outcome struct {
 
 	// StoresRejections reports that the entry point commits a response with the status 422, as webhook.IdempotencyKey does.
 	StoresRejections bool
+
+	// HidesRefusals reports that the entry point replaces any error that wraps ErrRefused, as the gRPC interceptor does.
+	HidesRefusals bool
 }
 
 // Returned is the outcome of an entry point that returns an error. Applications also test it with errors.Is, so a skip

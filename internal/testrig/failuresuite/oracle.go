@@ -80,7 +80,8 @@ func (c *cell) judgePermanent(outcome Outcome) {
 	stored := c.storedKeys() > 0
 	cannotBeStored := outcome.StoresRejections && slices.Contains(c.fault.overrules, commit)
 	asksForRetry := outcome.Err == nil && errors.Is(c.returned, idempotency.ErrInFlight) // Over HTTP, its status takes precedence.
-	if cannotBeStored || asksForRetry {
+	isHidden := outcome.HidesRefusals && errors.Is(c.returned, idempotency.ErrRefused)
+	if cannotBeStored || asksForRetry || isHidden {
 		if stored {
 			c.t.Error("after Permanent, got a key, want a rollback")
 		}

@@ -5,6 +5,7 @@
 package lambda_test
 
 import (
+	"bytes"
 	"fmt"
 	"io"
 	"net/http"
@@ -147,7 +148,7 @@ func TestCodeIsAsPrinted(t *testing.T) {
 	source, err := os.ReadFile("printed_test.go")
 	requireNoError(t, err)
 	block := regexp.MustCompile("(?s)```go\n(func restoreRequest.*?)```").FindSubmatch(manual)
-	if block == nil || !strings.Contains(string(source), string(block[1])) {
+	if block == nil || !bytes.Contains(source, block[1]) {
 		t.Error("printed_test.go lacks the manual's wrappers")
 	}
 	for _, f := range fronts {
