@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.4.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20270103170511-c3938798fc95
+	github.com/gorm-idempotency/idempotency v0.0.0-20270104040047-891fcc45c90c
 	gorm.io/gorm v1.26.1
 )
 
