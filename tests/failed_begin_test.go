@@ -156,21 +156,21 @@ func TestCallerThatContinuesAfterAnEndedJoinedCallStoresNoKey(t *testing.T) {
 	})
 }
 
-// The first call's error must not be taken for a hook's, which would hide the second call's Begin.
-func TestFailedBeginIsRejectedInEachInnerCall(t *testing.T) {
+// The inner call's error must not be taken for a hook's, which would hide the enclosing handler's Begin.
+func TestFailedBeginIsRejectedAfterThatOfAnInnerCall(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
-		requireNoError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
-			for _, id := range []string{"first", "second"} {
-				assertError(t, viaDo(tx, id, func(tx *gorm.DB) error {
-					_ = writeOrder(tx.Begin())
-					return nil
-				}), idempotency.ErrRefused)
-			}
+		carelessHandler := func(tx *gorm.DB) error {
+			_ = writeOrder(tx.Begin())
 			return nil
-		}))
-		assertKeyCount(t, db, "s", 1)
+		}
+		err := viaDo(db, "outer", func(tx *gorm.DB) error {
+			assertError(t, viaDo(tx, "inner", carelessHandler), idempotency.ErrRefused)
+			return carelessHandler(tx)
+		})
+		assertError(t, err, idempotency.ErrRefused)
+		assertKeyCount(t, db, "s", 0)
 	})
 }
 

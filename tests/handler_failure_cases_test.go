@@ -273,3 +273,23 @@ func TestItemInFlightDoesNotRollBackTheRequest(t *testing.T) {
 		assertOrderCount(t, db, "e", 1)
 	}, testdb.RowLocks)
 }
+
+// The table of package failuresuite checks the same for Permanent.
+func TestRejectionByErrorCommitsBehindIdempotencyKey(t *testing.T) {
+	t.Parallel()
+	statuses := map[error]int{webhook.ErrBody: http.StatusBadRequest, idempotency.ErrDigestMismatch: http.StatusUnprocessableEntity}
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for rejection, status := range statuses {
+			id := fmt.Sprint(status)
+			endpoint := webhook.IdempotencyKey(db, anyClient)(respondingWithError(db, func(tx *gorm.DB) error {
+				assertNoError(t, insertOrder(tx, id))
+				return rejection
+			}))
+			for range 2 {
+				assertStatus(t, postForResponse(t.Context(), id, endpoint).Code, status)
+				assertOrderCount(t, db, id, 1)
+			}
+		}
+	})
+}

@@ -116,3 +116,15 @@ func TestWithoutScopeLosesTheWritesOfARequestsTransaction(t *testing.T) {
 		}
 	}, testdb.RowLocks)
 }
+
+func TestContextOnlyLosesTheWritesOfARequestsTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: true}})
+		handler := failingFirstCommit(t, db)
+		endpoint := aroundMiddleware(db, func(r *http.Request) error { return handler(r.Context().Value(requestTxKey{}).(*gorm.DB)) })
+		if got := ordersAfterARetry(t, db, endpoint); got != 0 {
+			t.Errorf("got %d orders, want none: the manual says that the retry is replayed", got)
+		}
+	}, testdb.RowLocks)
+}
