@@ -7,6 +7,7 @@ import (
 	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"net/url"
 	"strings"
@@ -17,6 +18,13 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 	"github.com/gorm-idempotency/idempotency/migrations"
+)
+
+var (
+	errFixedDatabase = errors.New("cannot replace the database in the DSN: remove a trailing backslash, " +
+		"put single quotes around the last value, or percent-encode the special characters of a URL")
+	errOtherDatabase = errors.New("a connection to the new test database has reached another database: " +
+		"connect directly to the server, not through a pooler or proxy")
 )
 
 // Template is a migrated database that is copied for each test.
@@ -43,16 +51,67 @@ func Open(serverDSN string, maxIdle int, options ...migrations.Option) (*Templat
 		return nil, err
 	}
 	t := &Template{dsn: strings.TrimSpace(serverDSN), config: config, options: options, idle: make(chan *pgx.Conn, maxIdle)}
+	if t.endsInEmptyValue() {
+		t.dsn += "''"
+	}
+	if _, err := t.configOf(newDatabaseName()); err != nil {
+		return nil, err
+	}
 	if err := t.prepare(); err != nil {
 		return nil, err
 	}
 	return t, nil
 }
 
-// Copy creates a database, and returns its name.
+// endsInEmptyValue reports whether the DSN ends in a keyword, such as "password=", that would take an appended setting
+// for its value. Only the parser can tell that from a value that ends in "=".
+func (t *Template) endsInEmptyValue() bool {
+	_, err := t.configOf(newDatabaseName())
+	return err != nil && strings.HasSuffix(t.dsn, "=")
+}
+
+// Copy creates a database, checks that [Template.DSN] leads to it, and returns its name.
 func (t *Template) Copy() (string, error) {
 	name := newDatabaseName()
-	return name, t.exec("CREATE DATABASE " + name + " TEMPLATE " + t.name + t.copyStrategy)
+	if err := t.exec("CREATE DATABASE " + name + " TEMPLATE " + t.name + t.copyStrategy); err != nil {
+		return "", err
+	}
+	if err := t.verify(name); err != nil {
+		return "", errors.Join(err, t.Drop(name))
+	}
+	return name, nil
+}
+
+// verify connects with the DSN of a database, and asks the server which database it has opened.
+func (t *Template) verify(database string) error {
+	config, err := t.configOf(database)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := setupContext()
+	defer cancel()
+	conn, err := pgx.ConnectConfig(ctx, config)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	var opened string
+	if err := conn.QueryRow(ctx, "SELECT current_database()").Scan(&opened); err != nil {
+		return err
+	}
+	if opened != database {
+		return errOtherDatabase
+	}
+	return nil
+}
+
+// configOf parses the DSN of a database, and fails unless the DSN selects that database.
+func (t *Template) configOf(database string) (*pgx.ConnConfig, error) {
+	config, err := dsn.Parse(t.DSN(database))
+	if err != nil || config.Database != database {
+		return nil, errFixedDatabase
+	}
+	return config, nil
 }
 
 // Drop terminates a database's sessions and drops it. PostgreSQL 12 does not have DROP DATABASE WITH (FORCE).
@@ -63,9 +122,16 @@ func (t *Template) Drop(name string) error {
 
 // DSN returns the DSN of another database on the server. The name must not need quoting.
 func (t *Template) DSN(database string) string {
-	parsed, err := url.Parse(t.dsn)
-	if err != nil || parsed.Scheme == "" {
+	isURL := strings.HasPrefix(t.dsn, "postgres://") || strings.HasPrefix(t.dsn, "postgresql://")
+	if !isURL {
 		return t.dsn + " dbname=" + database // The last value of a keyword applies.
+	}
+	parsed, err := url.Parse(t.dsn)
+	if err != nil { // pgx accepts more than net/url, such as "^" in a password.
+		if strings.Contains(t.dsn, "?") {
+			return t.dsn + "&dbname=" + database
+		}
+		return t.dsn + "?dbname=" + database
 	}
 	parsed.Path = "/" + database
 	query := parsed.Query()
@@ -123,7 +189,7 @@ func (t *Template) create(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	if err := t.migrate(ctx, draft); err != nil {
-		return err
+		return errors.Join(err, t.Drop(draft))
 	}
 	if _, err := conn.Exec(ctx, "ALTER DATABASE "+draft+" ALLOW_CONNECTIONS false"); err != nil {
 		return err
@@ -140,6 +206,9 @@ func (t *Template) create(ctx context.Context, conn *pgx.Conn) error {
 }
 
 func (t *Template) migrate(ctx context.Context, database string) error {
+	if err := t.verify(database); err != nil {
+		return err
+	}
 	config := t.config.Copy()
 	config.Database = database
 	pool := stdlib.OpenDB(*config)
