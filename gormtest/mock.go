@@ -18,18 +18,23 @@ import (
 type Mock struct {
 	sqlmock.Sqlmock
 
-	mismatches *mismatches
+	mismatches   *mismatches
+	transactions *openTransactions
 }
 
 // conciseMock is the Sqlmock that a Mock embeds.
 type conciseMock struct {
 	sqlmock.Sqlmock
 
-	mismatches *mismatches
+	mismatches   *mismatches
+	transactions *openTransactions
 }
 
 // ExpectationsWereMet returns an error if an expectation is unmet. Its one line says what the mock received instead.
-func (m conciseMock) ExpectationsWereMet() error { return m.mismatches.unmet() }
+func (m conciseMock) ExpectationsWereMet() error {
+	m.transactions.awaitRollbacks()
+	return m.mismatches.unmet()
+}
 
 // NewMock returns a handle on a mock with the PostgreSQL dialector, for a unit test that needs no database. The plugin
 // is registered, and calls do not wait for a key that is in flight. Expectations are matched in order, and one that is
@@ -42,6 +47,8 @@ func (m conciseMock) ExpectationsWereMet() error { return m.mismatches.unmet() }
 // that joins the handler's transaction therefore needs only its own statements, without BEGIN and COMMIT. The mock does
 // not check that such a store commits, unless you expect its savepoint: mock.ExpectExec("SAVEPOINT"). A catch-all
 // pattern such as ".*" matches that savepoint too.
+//
+// If a transaction's context ends, as with WillDelayFor and a deadline, the mock waits for database/sql to roll it back.
 //
 // For MySQL or SQLite, use [NewMockWith]. If your application has its own settings, or calls db.Use itself, open its
 // handle on the *sql.DB of the returned one, as in the example.
@@ -78,6 +85,7 @@ func NewMockWith(t testing.TB, dialector func(conn gorm.ConnPool) gorm.Dialector
 	db.Logger = mismatchFilter{Interface: db.Logger}
 	t.Cleanup(func() {
 		t.Helper()
+		mock.transactions.awaitRollbacks()
 		mock.mismatches.report(t)
 	})
 	return db, mock

@@ -20,7 +20,9 @@ func newMockPool() (*sql.DB, *Mock, error) {
 	defer plain.Close() // The mock exists while it has a connection, so this must follow the Ping.
 
 	found := &mismatches{mock: inner}
-	mock := &Mock{Sqlmock: conciseMock{Sqlmock: inner, mismatches: found}, mismatches: found}
+	transactions := &openTransactions{}
+	concise := conciseMock{Sqlmock: inner, mismatches: found, transactions: transactions}
+	mock := &Mock{Sqlmock: concise, mismatches: found, transactions: transactions}
 	pool := sql.OpenDB(mockConnector{driver: plain.Driver(), dsn: dsn, mock: mock})
 	return pool, mock, pool.Ping()
 }
@@ -40,7 +42,12 @@ func (c mockConnector) Connect(context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &mockConn{sqlmockConn: conn.(sqlmockConn), Sqlmock: unwrapMock(c.mock), mismatches: c.mock.mismatches}, nil
+	return &mockConn{
+		sqlmockConn:  conn.(sqlmockConn),
+		Sqlmock:      unwrapMock(c.mock),
+		mismatches:   c.mock.mismatches,
+		transactions: c.mock.transactions,
+	}, nil
 }
 
 // sqlmockConn is a connection of go-sqlmock, which is also its own transaction.
@@ -60,23 +67,41 @@ type mockConn struct {
 	sqlmockConn
 	sqlmock.Sqlmock
 
-	mismatches *mismatches
+	mismatches   *mismatches
+	transactions *openTransactions
 
 	// tx is nil outside a transaction. database/sql serializes the calls on a connection.
 	tx *mockTx
 }
 
+// IsValid implements driver.Validator. Without it and ResetSession, database/sql discards the connection of a transaction
+// whose context has ended, and go-sqlmock accepts no new connection once its last one is closed.
+func (c *mockConn) IsValid() bool { return true }
+
+// ResetSession implements driver.SessionResetter.
+func (c *mockConn) ResetSession(context.Context) error { return nil }
+
+// awaitOtherRollbacks orders a statement outside a transaction after the rollbacks that database/sql has yet to send.
+func (c *mockConn) awaitOtherRollbacks() {
+	if c.tx == nil {
+		c.transactions.awaitRollbacks()
+	}
+}
+
 // BeginTx implements driver.ConnBeginTx.
 func (c *mockConn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
+	c.awaitOtherRollbacks()
 	if _, err := c.sqlmockConn.BeginTx(ctx, options); err != nil {
 		return nil, c.check(err, "BEGIN", nil)
 	}
 	c.tx = &mockTx{expected: make(map[string]bool)}
+	c.transactions.begin(ctx, c)
 	return c, nil
 }
 
 // Commit implements driver.Tx.
 func (c *mockConn) Commit() error {
+	defer c.transactions.end(c)
 	if c.tx != nil && c.tx.recovered {
 		c.mismatches.markIgnored(c.tx.rejection)
 	}
@@ -86,12 +111,14 @@ func (c *mockConn) Commit() error {
 
 // Rollback implements driver.Tx.
 func (c *mockConn) Rollback() error {
+	defer c.transactions.end(c)
 	c.tx = nil
 	return c.check(c.sqlmockConn.Rollback(), "ROLLBACK", nil)
 }
 
 // ExecContext implements driver.ExecerContext.
 func (c *mockConn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
+	c.awaitOtherRollbacks()
 	if c.tx != nil && isBookkeeping(query) {
 		return c.execBookkeeping(ctx, query)
 	}
@@ -102,6 +129,7 @@ func (c *mockConn) ExecContext(ctx context.Context, query string, args []driver.
 
 // QueryContext implements driver.QueryerContext.
 func (c *mockConn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
+	c.awaitOtherRollbacks()
 	c.meetSavepointExpectation(ctx)
 	rows, err := c.sqlmockConn.QueryContext(ctx, query, args)
 	if value, isSetting := serverSettings[query]; isSetting && isRejection(err) {
