@@ -37,7 +37,8 @@ To lengthen a retention:
      has a key of that age.
 
 To shorten a retention, run this before the deploy. A sweeper with a longer
-explicit retention still keeps the keys for that long.
+explicit retention still keeps the keys for that long. Without --yes, the
+command first reads the source's keys, and asks before it shortens any.
 
 On PostgreSQL, the alert IdempotencyKeysDeletedEarly takes the key that expires
 first for the oldest. So it can fire while a source's keys have different
@@ -54,7 +55,7 @@ interrupt and rerun this.`,
 		RunE: a.withDB(func(command *cobra.Command, _ []string, db *gorm.DB) error {
 			ctx := command.Context()
 			if !yes {
-				if err := a.confirmRetention(command, db); err != nil {
+				if err := a.confirmRetention(command, db, source); err != nil {
 					return err
 				}
 			}

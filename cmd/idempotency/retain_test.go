@@ -87,3 +87,13 @@ func TestShorteningARetentionNeedsRetainBeforeTheDeploy(t *testing.T) {
 		{"", checkOldestKey, 0, "oldest key 20d"},
 	})
 }
+
+func TestRetainQuestionSaysWhatASweepWillDelete(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{adyenKey(t, "old", 20, 30), "retain --source adyen --retention 1m", 1, "m means minutes|a retention of 30d|next sweep can delete the source's keys that are older than 1m"},
+			{expiringKeys(t, "bank", 1, 90), "retain --source adyen --retention 30d", 0, "0 keys"},
+		})
+	})
+}

@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"maps"
 	"math/big"
 	"regexp"
+	"slices"
 	"strings"
 	"time"
 
@@ -62,59 +64,68 @@ func parseSource(text string) (string, idempotency.SourceConfig, error) {
 	return name, source, err
 }
 
-// confirmRetention asks for confirmation if the retention flags would expire keys suspiciously early, which suggests a
-// typo or a missing --source.
-func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB) error {
-	if a.retentions().Shortest() == unknownRetention {
-		return nil
-	}
-	if err := checkTable(command.Context(), db); err != nil {
+// confirmRetention asks for confirmation if retain would expire a source's keys suspiciously early.
+func (a *application) confirmRetention(command *cobra.Command, db *gorm.DB, source string) error {
+	ctx := command.Context()
+	if err := checkTable(ctx, db); err != nil {
 		return err
 	}
-	return a.confirmIfShort(command)
+	longest, err := a.admin.LongestRetention(ctx, source)
+	if err != nil {
+		return err
+	}
+	consequence := fmt.Sprintf("The next sweep can delete the source's keys that are older than %s.", formatDuration(a.retentionOf(source)))
+	return a.confirmIfShort(command, map[string]time.Duration{source: longest}, consequence)
 }
 
 // confirmBackfill is confirmRetention for a sweep. It asks only if there are keys without a stored expiry time, because
-// the flags cannot make other keys expire earlier.
+// the flags cannot make other keys expire earlier. It reads only a sample of the table, because a job repeats it.
 func (a *application) confirmBackfill(command *cobra.Command, db *gorm.DB) error {
 	if a.retentions().Shortest() == unknownRetention {
 		return nil
 	}
-	if err := checkTable(command.Context(), db); err != nil {
+	ctx := command.Context()
+	if err := checkTable(ctx, db); err != nil {
 		return err
 	}
-	needsBackfill, err := a.admin.HasKeysWithoutExpiry(command.Context())
+	needsBackfill, err := a.admin.HasKeysWithoutExpiry(ctx)
 	if err != nil {
 		return err
 	}
 	if !needsBackfill {
 		return nil
 	}
-	return a.confirmIfShort(command)
-}
-
-// confirmIfShort asks for confirmation if a retention is under a day, or shorter than that of a source's existing keys.
-func (a *application) confirmIfShort(command *cobra.Command) error {
-	ctx := command.Context()
-	shortest := a.retentions().Shortest()
-	if shortest < dayDuration {
-		const question = "A retention of %s is less than a day (m means minutes; a month is 30d). Continue?"
-		return confirm(command, fmt.Sprintf(question, formatDuration(shortest)))
-	}
 	sample, err := a.admin.Stats(ctx, store.StatsParams{MaxPages: 256, Retention: a.retention})
 	if err != nil {
 		return err
 	}
+	longest := make(map[string]time.Duration)
 	for _, source := range sample.Sources {
-		given := a.retentionOf(source.Source)
-		if given < source.LongestRetention {
-			const question = "Source %q has keys with a retention of %s, but you specified %s. " +
-				"A duplicate that arrives after its key is deleted is reprocessed. Continue?"
-			stored := source.LongestRetention.Round(time.Second)
-			return confirm(command, fmt.Sprintf(question, source.Source, formatDuration(stored), formatDuration(given)))
+		longest[source.Source] = source.LongestRetention
+	}
+	return a.confirmIfShort(command, longest, "The sweep deletes the keys that have no expiry time at the age that you specified.")
+}
+
+// confirmIfShort asks for confirmation if a retention is under a day, or shorter than the longest one of a source's
+// existing keys. Either suggests a typo or a missing --source.
+func (a *application) confirmIfShort(command *cobra.Command, longest map[string]time.Duration, consequence string) error {
+	var reasons []string
+	if shortest := a.retentions().Shortest(); shortest < dayDuration {
+		const reason = "A retention of %s is less than a day (m means minutes; a month is 30d)."
+		reasons = append(reasons, fmt.Sprintf(reason, formatDuration(shortest)))
+	}
+	for _, source := range slices.Sorted(maps.Keys(longest)) {
+		if given := a.retentionOf(source); given < longest[source] {
+			const reason = "Source %q has keys with a retention of %s, but you specified %s."
+			stored := longest[source].Round(time.Second)
+			reasons = append(reasons, fmt.Sprintf(reason, source, formatDuration(stored), formatDuration(given)))
 		}
 	}
-	return nil
+	if len(reasons) == 0 {
+		return nil
+	}
+	const question = "%s %s A duplicate that arrives after its key is deleted is reprocessed. Continue?"
+	return confirm(command, fmt.Sprintf(question, strings.Join(reasons, " "), consequence))
 }
 
 // retentionOf returns the retention that the flags set for a source.

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"encoding/json"
 	"fmt"
+	"math"
 	"time"
 
 	"gorm.io/gorm"
@@ -90,6 +91,17 @@ func (a admin) RetentionApplies(ctx context.Context, retentions store.Retentions
 	var applies bool
 	err := forEachRow(ctx, a.pool(), scanInto(&applies), query, canonjson.ASCII(retentions))
 	return applies, statementError("check whether the retention applies to any key", err)
+}
+
+// LongestRetention implements store.Admin.
+func (a admin) LongestRetention(ctx context.Context, source string) (time.Duration, error) {
+	query := `SELECT coalesce(max(extract(epoch FROM expires_at - claimed_at)), 0)::double precision FROM ` + a.table.Quoted() + `
+WHERE source = ($1::text::jsonb #>> '{}') AND expires_at > now() AND isfinite(expires_at) AND isfinite(claimed_at)`
+
+	var seconds float64
+	err := forEachRow(ctx, a.pool(), scanInto(&seconds), query, canonjson.ASCII(source))
+	const maxSeconds = float64(math.MaxInt64 / time.Second)
+	return fromSeconds(min(seconds, maxSeconds)), statementError("read the retention of keys", err)
 }
 
 // SetRetention implements store.Admin.

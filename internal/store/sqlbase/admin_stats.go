@@ -195,8 +195,7 @@ func (r Reader) sampleSource(source store.SourceCount, wanted int64) (rowSample,
 
 func (r Reader) sampleEnd(source, direction string, limit int64) (rowSample, error) {
 	bytes := "COALESCE(" + r.Syntax.ByteLength("response_header") + ", 0) + COALESCE(" + r.Syntax.ByteLength("response_raw") + ", 0)"
-	retention := "CASE WHEN expires_at > " + r.Clock(0) + " THEN " + r.Syntax.Micros("expires_at") + " - " + r.Syntax.Micros("claimed_at") + " END"
-	keys := "SELECT response_status, " + bytes + " AS bytes, " + retention + " AS retention FROM " + r.Keys.Name + ForcePrimaryKey +
+	keys := "SELECT response_status, " + bytes + " AS bytes, " + r.retentionMicros() + " AS retention FROM " + r.Keys.Name + ForcePrimaryKey +
 		" WHERE source = ? ORDER BY event_id" + direction + " LIMIT ?"
 	query := Query{
 		Operation: "read a sample of the table",
@@ -206,9 +205,43 @@ func (r Reader) sampleEnd(source, direction string, limit int64) (rowSample, err
 	var sample rowSample
 	var micros int64
 	err := r.Scan(query, &sample.keys, &sample.responses, &sample.responseBytes, &micros)
-	const maxMicros = int64(math.MaxInt64 / time.Microsecond)
-	sample.longestRetention = time.Duration(min(micros, maxMicros)) * time.Microsecond
+	sample.longestRetention = fromMicros(micros)
 	return sample, err
+}
+
+// retentionMicros returns an expression for the retention of a key. It is NULL if the key has expired, or has no expiry time.
+func (a Admin) retentionMicros() string {
+	return "CASE WHEN expires_at > " + a.Clock(0) + " THEN " + a.Syntax.Micros("expires_at") + " - " + a.Syntax.Micros("claimed_at") + " END"
+}
+
+// fromMicros returns the longest duration instead of overflowing.
+func fromMicros(micros int64) time.Duration {
+	const maxMicros = int64(math.MaxInt64 / time.Microsecond)
+	return time.Duration(min(micros, maxMicros)) * time.Microsecond
+}
+
+// LongestRetention implements store.Admin. It uses short statements, because a reader can block SQLite's writers.
+func (a Admin) LongestRetention(ctx context.Context, source string) (time.Duration, error) {
+	keys := "SELECT event_id, " + a.retentionMicros() + " AS retention FROM " + a.Keys.Name + ForcePrimaryKey +
+		" WHERE source = ? AND event_id > ? ORDER BY event_id LIMIT ?"
+	var longest time.Duration
+	var lastEventID string
+	for {
+		query := Query{
+			Operation: "read the retention of keys",
+			SQL:       "SELECT COUNT(*), COALESCE(MAX(event_id), ''), COALESCE(MAX(retention), 0) FROM (" + keys + ") AS k",
+			Args:      []any{source, lastEventID, keysPerStatement},
+		}
+		var micros int64
+		count, err := Read(ctx, a, func(r Reader) (count int64, err error) {
+			err = r.Scan(query, &count, &lastEventID, &micros)
+			return count, err
+		})
+		longest = max(longest, fromMicros(micros))
+		if err != nil || count < keysPerStatement {
+			return longest, err
+		}
+	}
 }
 
 // keysPerStatement is roughly how many keys each statement reads when the whole table is counted.

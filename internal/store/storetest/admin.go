@@ -31,6 +31,7 @@ func adminMethodTests() []testCase {
 		{name: "OldestKeyAge", run: testOldestKeyAge},
 		{name: "HasKeysWithoutExpiry", run: testHasKeysWithoutExpiry},
 		{name: "RetentionApplies", run: testRetentionApplies},
+		{name: "LongestRetention", run: testLongestRetention},
 		{name: "SetRetention", run: testSetRetention},
 		{name: "Health", run: testHealth},
 		{name: "DetectsEarlyDeletion", run: testDetectsEarlyDeletion},
@@ -342,6 +343,25 @@ func testHolder(f *fixture) {
 // holders.
 func testDetectsHolders(f *fixture) {
 	wantEqual(f, "DetectsHolders", f.admin().DetectsHolders(), f.store.HasRowLocks())
+}
+
+func testLongestRetention(f *fixture) {
+	wantLongest := func(want time.Duration) {
+		got, err := f.admin().LongestRetention(f.ctx, f.source)
+		f.noError("LongestRetention", err)
+		wantEqual(f, "LongestRetention", got, want)
+	}
+	f.insert(
+		agedKey(f.key("expired"), 100*day, 90*day),
+		keyWithoutExpiry(f.key("old"), day),
+		agedKey(store.Key{Source: "other", EventID: "b"}, day, 60*day),
+	)
+	wantLongest(0)
+	f.insert(agedKey(f.key("a"), day, 3*day), agedKey(f.key("é"), day, 30*day))
+	wantLongest(30 * day)
+
+	_, err := f.missingTableAdmin().LongestRetention(f.ctx, f.source)
+	f.wantError("LongestRetention without a table", err, store.ErrSchema)
 }
 
 func testSetRetention(f *fixture) {
