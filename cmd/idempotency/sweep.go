@@ -35,6 +35,11 @@ this sweep: they can keep keys longer, but never delete them earlier. The CLI
 cannot read the application's Config, so pass its Retention and Sources. To
 shorten the retention of existing keys, use "idempotency retain".
 
+A sweep also deletes the records of failed events. Without --retention, it
+deletes only those whose events have since been processed. With --retention, it
+also deletes those whose last failure is older than that, or than a longer AGE
+of their source. It prints their number first, and so does --dry-run.
+
 With --source, the other sources are still swept. HORIZON is how long the
 provider retries, and AGE must be longer than that.
 
@@ -71,7 +76,7 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 				return err
 			}
 			if dryRun {
-				defer printNotes(command, notes...)
+				defer printNotes(command, append(notes, a.expiredFailuresNote(command.Context(), "A sweep would delete"))...)
 				return a.countExpired(command, db)
 			}
 			if !yes {
@@ -175,6 +180,7 @@ func (j *sweepJob) run(ctx context.Context) error {
 	if err := j.app.checkSourceFlags(ctx); err != nil { // With --watch, the table may have changed since the start.
 		return err
 	}
+	printNotes(j.command, j.app.expiredFailuresNote(ctx, "This sweep deletes"))
 	result, sweepErr := j.sweep(ctx)
 	if err := j.report(ctx, result, sweepErr); err != nil {
 		return err
@@ -320,6 +326,52 @@ func (a *application) heldBackNote(ctx context.Context) string {
 	}
 	return fmt.Sprintf("%s held back by %s, which sets a minimum age. To count the expired ones, add --dry-run.",
 		held, strings.Join(flags.used, " and "))
+}
+
+// expiredFailuresNote says how many unresolved failures a sweep deletes, in a sentence that begins with lead. It returns ""
+// if there are none.
+func (a *application) expiredFailuresNote(ctx context.Context, lead string) string {
+	if a.config.Retention == unknownRetention {
+		return ""
+	}
+	expired := fmt.Sprintf("last failed longer ago than --retention (%s)", formatDuration(a.config.Retention))
+	count, err := a.countExpiredFailures(ctx)
+	switch {
+	case errors.Is(err, store.ErrFailuresInaccessible), ctx.Err() != nil: // A sweep cannot delete them either.
+		return ""
+	case err != nil:
+		return fmt.Sprintf("%s the records of any failed events that %s. They cannot be counted: %v", lead, expired, err)
+	case count == 0:
+		return ""
+	}
+	return fmt.Sprintf(`%s the records of %s that %s. "idempotency list --failed" no longer shows such an event, although it may still need a redelivery.`,
+		lead, quantity(count, "failed event"), expired)
+}
+
+// countExpiredFailures counts the unresolved failures that are past their retention. A source can only lengthen that.
+func (a *application) countExpiredFailures(ctx context.Context) (int64, error) {
+	retentionOf := func(source string) time.Duration { return max(a.retentionOf(source), a.config.Retention) }
+	distinct := make(map[time.Duration]bool)
+	for source := range a.retentions() {
+		distinct[retentionOf(source)] = true
+	}
+	var total int64
+	for retention := range distinct {
+		cutoff := time.Now().Add(-retention)
+		if cutoff.Before(time.Unix(0, 0)) { // No failure is that old.
+			continue
+		}
+		counts, err := a.admin.CountFailures(ctx, cutoff)
+		if err != nil {
+			return 0, err
+		}
+		for _, count := range counts {
+			if count.Hour < 0 && retentionOf(count.Source) == retention {
+				total += count.Count
+			}
+		}
+	}
+	return total, nil
 }
 
 // retentionFlags divides the retention flags of a command line by whether they make a difference to a sweep.

@@ -224,3 +224,50 @@ func TestSweepWithOnlySourceFlagsRejectsKeysWithoutExpiry(t *testing.T) {
 		})
 	}, testdb.LegacySchemas)
 }
+
+func TestSweepReportsTheFailuresThatItDeletes(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		failure := func(source, id string, ageDays int) testsql.Failure {
+			return testsql.Failure{Source: source, EventID: id, Last: daysAgo(ageDays)}
+		}
+		i.exec(expiringKeys(t, "shop", 0, 30))
+		i.exec(testsql.InsertFailures(t,
+			failure("shop", "evt_1", 10), // Its key has resolved it.
+			failure("shop", "old", 10),
+			failure("shop", "recent", 3),
+			failure("bank", "old", 10),
+			failure("bank", "oldest", 20),
+		))
+		silent := words("failed event")
+		i.run(
+			lookupCase{args: strings.Fields("sweep --dry-run"), unwanted: silent},
+			lookupCase{args: strings.Fields("sweep --dry-run --source bank=1d"), unwanted: silent},
+			lookupCase{args: strings.Fields("sweep --dry-run --retention 72000d"), unwanted: silent},
+			lookupCase{args: strings.Fields("sweep --dry-run --retention 1m"), want: words("would delete the records of 4 failed events", "--retention (1m)")},
+			lookupCase{args: strings.Fields("sweep --dry-run --retention 7d --source shop=1d --json"), want: words("records of 3 failed events")},
+		)
+		i.assertState(incidentState{failures: 5})
+
+		sweep := strings.Fields("sweep --retention 7d --source bank=15d")
+		i.run(
+			lookupCase{args: sweep, want: words("This sweep deletes the records of 2 failed events", "0 keys deleted")},
+			lookupCase{args: sweep, unwanted: silent},
+		)
+		i.assertState(incidentState{failures: 2})
+
+		i.exec("DROP TABLE idempotency_keys_failures")
+		i.run(lookupCase{args: sweep, unwanted: silent})
+	})
+}
+
+func TestSweepQuestionNamesEverySourceWithALongerRetention(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, testdb.Of(t).DSN(t), []step{
+			{expiringKeys(t, "adyen", 1, 60) + expiringKeys(t, "bank", 1, 90) + keys(t, "old", 30), "sweep --retention 30d", 1, `"adyen"|"bank"`},
+			{"", "sweep --retention 1m", 1, `m means minutes|"adyen"|"bank"|deletes the keys that have no expiry time`},
+		})
+	}, testdb.LegacySchemas)
+}
