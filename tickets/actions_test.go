@@ -9,10 +9,12 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -260,5 +262,59 @@ func TestInterruptedActionCanBeRepeated(t *testing.T) {
 			t.Errorf("got a log without %q:\n%s", want, &i.log)
 		}
 		submit(t, h, form, "Retried 5 messages<")
+	})
+}
+
+// The application may have been restarted with another database since the confirmation.
+func TestActionIsRejectedIfItWouldChangeMoreThanWasCounted(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		production := newTypicalIncident(t)
+		staging := newIncident(t)
+		staging.kill("github", "bug", "counted")
+		execSQL(t, staging.db, testsql.InsertFailures(t, testsql.Failure{Source: "stripe", EventID: "counted", Last: time.Now()}))
+		for target, question := range map[string]string{
+			"/?confirm=retry&dead":     "Retry 1 dead letter?",
+			"/?confirm=discard&dead":   "Discard 1 dead letter?",
+			"/?confirm=dismiss&failed": "Dismiss 1 unresolved failure?",
+		} {
+			form := confirm(t, staging.ui(allEnabled), target, question)
+			w := serve(production.ui(allEnabled), newPost("/", form.Encode()))
+			if w.Code != http.StatusConflict || !strings.Contains(w.Body.String(), "Nothing was changed") {
+				t.Errorf("%s: got status %d, want 409:\n%s", target, w.Code, w.Body)
+			}
+		}
+		production.wantTypicalDead()
+		production.wantIDs("idempotency_keys_failures", "evt_1", "evt_2", "evt_3")
+	})
+}
+
+func TestCancelChangesNoMoreThanWasCounted(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		h := i.ui(allEnabled)
+		i.deliver("github", errors.New("timeout"), "first")
+		i.kill("github", "bug", "dead")
+		i.deliver("github", errors.New("timeout"), "last")
+		cancel := confirm(t, h, "/?confirm=cancel&pending", "Cancel 2 pending messages?")
+
+		i.errors["dead"] = errors.New("timeout")
+		submit(t, h, confirm(t, h, "/?confirm=retry&dead", "Retry 1 dead letter?"), "Retried 1 message<")
+		i.work()
+		submit(t, h, cancel, "Cancelled 2 messages<", "Still pending: 1 message")
+		i.wantDead("first", "last")
+	})
+}
+
+func TestConfirmationNamesTheSourcesOfItsEvents(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		h := i.ui(tickets.Options{AllowActions: true})
+		i.kill("github", "bug", "first")
+		checkPages(t, h, []pageCheck{{target: "/?confirm=discard&dead", want: []string{"<dt>Source</dt><dd><bdi>github</bdi> (any source is selected)"}}})
+		i.kill("<i>shop</i>", "another bug", "second")
+		checkPages(t, h, []pageCheck{{target: "/?confirm=discard&dead", want: []string{"<bdi>&lt;i&gt;shop&lt;/i&gt;</bdi>, <bdi>github</bdi>"}}})
 	})
 }

@@ -19,7 +19,8 @@
 //   - Dead letters are the messages that the inbox has stopped retrying. They can be retried or discarded.
 //   - Pending messages include those that wait for another attempt. They can be retried or cancelled.
 //
-// An action shows a count to confirm, and excludes later events, so it is safe to repeat one that was interrupted. A
+// An action shows a count to confirm, and excludes later events, so it is safe to repeat one that was interrupted. It is
+// rejected if more dead letters or failures match than were counted, and a cancellation stops at its count. A
 // retry schedules 100 messages per second. It skips those whose keys may have expired, unless you select Force.
 //
 // # Ordering keys

@@ -30,6 +30,7 @@ type application struct {
 	access connect.Access
 
 	// These are set once the command has connected.
+	database  string // This is the result of connect.Describe.
 	table     store.Table
 	admin     store.Admin
 	triage    triage.Triage
@@ -72,6 +73,7 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 		if err := connect.Ping(command.Context(), pool, dataSource); err != nil {
 			return err
 		}
+		a.database = connect.Describe(dataSource)
 		return connect.ExplainSQLiteError(run(command, args, db.WithContext(command.Context())))
 	}
 }

@@ -111,7 +111,7 @@ func (c *cancelCommand) apply(command *cobra.Command, t target, matches triage.S
 		c.printResultf(command, "This would cancel %s. Nothing was changed.", subject)
 		return unchanged, nil
 	}
-	if err := c.confirmChange(command, "This cancels "+subject+". Workers continue until you confirm."); err != nil {
+	if err := c.confirmChange(command, matches, "This cancels "+subject+". Workers continue until you confirm."); err != nil {
 		return unchanged, err
 	}
 
@@ -154,10 +154,14 @@ func (c *cancelCommand) suggestNextSteps(command *cobra.Command) {
 func (c *cancelCommand) cancel(command *cobra.Command, matches triage.Summary) (triage.Cancellation, error) {
 	progress := newProgressLine(command.ErrOrStderr())
 	defer progress.clear()
-	return c.triage.Cancel(command.Context(), matches.Confirmed, triage.CancelOptions{
+	options := triage.CancelOptions{
 		Force:    c.force,
 		Progress: func(done triage.Counts) { progress.showPart("Cancelling", done.Total(), matches.Total()) },
-	})
+	}
+	if !c.yes {
+		options.Limit = matches.Total()
+	}
+	return c.triage.Cancel(command.Context(), matches.Confirmed, options)
 }
 
 // incompleteCancellation returns nil if messages were cancelled, and no match is left.
@@ -165,7 +169,7 @@ func incompleteCancellation(done triage.Cancellation) error {
 	remaining := done.Remaining
 	switch {
 	case remaining.Total() > remaining.Running:
-		return fmt.Errorf("still pending: %s that started or arrived after the count. Run the command again, "+
+		return fmt.Errorf("still pending: %s that had started, or that the count did not include. Run the command again, "+
 			"and check that nothing adds more", quantity(remaining.Total(), "message"))
 	case remaining.Running > 0:
 		return fmt.Errorf("still running: %s. An attempt that fails is retried, so run the command again when it has ended. "+

@@ -84,7 +84,7 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 		d.printResultf(command, "This would discard %s. Nothing was changed.", describeCounts(matches.Counts))
 		return triage.Counts{}, nil
 	}
-	if err := d.confirmChange(command, discardConsequence(matches.Counts)); err != nil {
+	if err := d.confirmChange(command, matches, discardConsequence(matches.Counts)); err != nil {
 		return triage.Counts{}, err
 	}
 

@@ -42,9 +42,7 @@ different payload, the key of the first payload rejects every redelivery too.`,
 			}
 			subject := fmt.Sprintf("the key of %v, claimed at %s", event.Key, event.Row.ClaimedAt.UTC().Format(time.RFC3339))
 			if !yes {
-				question := "This deletes " + subject + ". " +
-					"The next delivery will be reprocessed, so revert the event's writes first. Continue?"
-				if err := confirm(command, question); err != nil {
+				if err := a.confirmForget(command, event, subject); err != nil {
 					return err
 				}
 			}
@@ -62,6 +60,24 @@ different payload, the key of the first payload rejects every redelivery too.`,
 	a.addJSONFlag(command)
 	command.Flags().BoolVarP(&yes, "yes", "y", false, "delete the key without asking for confirmation")
 	return command
+}
+
+// confirmForget asks for confirmation, and then checks that the event still has the key that subject describes.
+func (a *application) confirmForget(command *cobra.Command, event triage.Record, subject string) error {
+	question := "This deletes " + subject + ". " +
+		"The next delivery will be reprocessed, so revert the event's writes first. Continue?"
+	if err := confirm(command, question); err != nil {
+		return err
+	}
+	current, err := a.triage.Load(command.Context(), event.Key)
+	if err != nil {
+		return fmt.Errorf("nothing was deleted: %w", err)
+	}
+	hasSameKey := current.IsCommitted() && current.Row.ClaimedAt.Equal(event.Row.ClaimedAt)
+	if !hasSameKey {
+		return errors.New(`nothing was deleted, because the key has been deleted or claimed again since the question: check the event with "idempotency show"`)
+	}
+	return nil
 }
 
 func checkForgetArgs(_ *cobra.Command, args []string) error {

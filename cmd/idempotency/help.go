@@ -109,12 +109,18 @@ Changing events:
   They change nothing if you select nothing, if a flag's value is empty, or if
   an ID may match several events.
 
+  In a script, specify one event as "$SOURCE" "$ID", with the quotes. In
+  --source shop $ID, an empty variable selects all events of the source.
+
   They print the count, the most frequent errors, any ordering key and any
   period in UTC, and ask for confirmation.
 
   --dry-run stops before the question, and --yes skips it. retry and discard
   omit the events that fail after the count. cancel omits those that arrive
   after it and, with --error, those that fail after it.
+
+  If more dead letters or failures match after your answer than were counted,
+  nothing is changed. cancel stops at the number that you have confirmed.
 
   They work in small transactions. After Ctrl-C or an error, they report what
   they have done, and you can run them again.`

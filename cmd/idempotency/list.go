@@ -167,6 +167,9 @@ func (l *listCommand) argumentWarnings(filter store.Filter) []string {
 	if slices.ContainsFunc(l.sources, func(source string) bool { return source != filter.Source }) {
 		warnings = append(warnings, "warning: only the last --source applies. Run a separate command for each source.")
 	}
+	if len(l.sources) > 0 && filter.Source == "" {
+		warnings = append(warnings, "warning: --source is empty, so all sources are listed.")
+	}
 	hasPeriod := !filter.Since.IsZero() || !filter.Before.IsZero()
 	if hasPeriod && strings.EqualFold(filter.EventID, "ago") {
 		warnings = append(warnings, `warning: "ago" was searched for as an event ID. Omit it, as in --since 2h.`)

@@ -201,3 +201,16 @@ func TestListSuggestsTheFlagThatAnIDResembles(t *testing.T) {
 		})
 	})
 }
+
+// A script that passes the result to discard would otherwise widen its selection unnoticed.
+func TestListWarnsOfAnEmptySource(t *testing.T) {
+	t.Parallel()
+	i := newIncident(t)
+	i.deliver("shop", "bug", "evt_1")
+	const warning = "--source is empty"
+	i.run(
+		lookupCase{args: words("list", "--dead", "--source", ""), want: words("evt_1", warning)},
+		lookupCase{args: words("list", "--dead", "--source", "shop"), unwanted: words(warning)},
+		lookupCase{args: words("list", "--dead"), unwanted: words(warning)},
+	)
+}

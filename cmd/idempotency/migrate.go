@@ -188,7 +188,7 @@ once: a second run drops the failures table, even with --inbox.`,
 				defer printNotes(command, m.versionedElsewhere()+` Roll it back the same way, for example with "goose down".`)
 			}
 			if !yes {
-				if err := m.confirmRollback(command, before); err != nil {
+				if err := m.confirmRollback(command, pool, before); err != nil {
 					return err
 				}
 			}
@@ -216,24 +216,40 @@ func (m *migrator) appliedVersions(command *cobra.Command, pool *sql.DB) ([]int6
 	return versions, nil
 }
 
-// confirmRollback describes what migrations.Down would drop, and asks for confirmation. On every database, migration 1
-// creates the keys table, and the later ones, except the inbox's, are a single step that drops only the failures table.
-func (m *migrator) confirmRollback(command *cobra.Command, applied []int64) error {
+// confirmRollback asks for confirmation, and then checks that the same migrations are still applied. Otherwise
+// migrations.Down would drop another table than the question has named.
+func (m *migrator) confirmRollback(command *cobra.Command, pool *sql.DB, applied []int64) error {
 	if len(applied) == 0 {
 		return errors.New("nothing to roll back: no migration is recorded as applied")
 	}
+	if err := confirm(command, m.rollbackQuestion(applied)); err != nil {
+		return err
+	}
+	current, err := m.appliedVersions(command, pool)
+	if err != nil {
+		return fmt.Errorf("nothing was rolled back: %w", err)
+	}
+	if !slices.Equal(current, applied) {
+		return errors.New(`nothing was rolled back, because the applied migrations have changed since the question: see "idempotency migrate status"`)
+	}
+	return nil
+}
+
+// rollbackQuestion describes what migrations.Down would drop. On every database, migration 1 creates the keys table, and
+// the later ones, except the inbox's, are a single step that drops only the failures table.
+func (m *migrator) rollbackQuestion(applied []int64) string {
 	if slices.Contains(applied, firstInboxVersion) {
 		const question = "Rolling back %s drops the inbox table %s if it is empty, and keeps the keys. Continue?"
 		ofInbox := applied[slices.Index(applied, firstInboxVersion):]
-		return confirm(command, fmt.Sprintf(question, nameMigrations(ofInbox), m.table.Inbox()))
+		return fmt.Sprintf(question, nameMigrations(ofInbox), m.table.Inbox())
 	}
 	later := slices.DeleteFunc(slices.Clone(applied), func(version int64) bool { return version == 1 })
 	if len(later) == 0 {
 		const question = "Rolling back migration 1 drops %s with every key, so redelivered events are reprocessed. Continue?"
-		return confirm(command, fmt.Sprintf(question, m.table))
+		return fmt.Sprintf(question, m.table)
 	}
 	const question = "Rolling back %s drops the failures table %s, and keeps the keys. Continue?"
-	return confirm(command, fmt.Sprintf(question, nameMigrations(later), m.table.Failures()))
+	return fmt.Sprintf(question, nameMigrations(later), m.table.Failures())
 }
 
 // rollBack rolls back the latest of the applied migrations, and prints what that changed.

@@ -27,6 +27,9 @@ rejected for a different payload, because its ID is already processed.
 
 A message is skipped if its idempotency key may have expired, because its event
 could be processed twice. Check that it was never processed, and pass --force.
+The key's age is counted from the message's receipt. That check can therefore
+miss a late duplicate that was cancelled before a worker recognized it.
+
 For one event, --force also ends the reservation of a killed worker. If that
 worker is in fact running, an external call may be made twice.
 
@@ -202,7 +205,7 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 	if retryable == 0 {
 		return skipped, expiredError(skipped.Expired)
 	}
-	if err := r.confirmChange(command, r.consequence(plan, retryable)); err != nil {
+	if err := r.confirmChange(command, plan.messages, r.consequence(plan, retryable)); err != nil {
 		return triage.Counts{}, err
 	}
 

@@ -324,8 +324,8 @@ func (s *selector) printResultf(command *cobra.Command, format string, args ...a
 	}
 }
 
-// confirmChange asks the user to agree to a consequence, unless --yes is set.
-func (s *selector) confirmChange(command *cobra.Command, consequence string) error {
+// confirmChange asks the user to agree to a consequence for the counted events, unless --yes is set.
+func (s *selector) confirmChange(command *cobra.Command, counted triage.Summary, consequence string) error {
 	if s.yes {
 		return nil
 	}
@@ -334,7 +334,13 @@ func (s *selector) confirmChange(command *cobra.Command, consequence string) err
 		fmt.Fprintln(command.ErrOrStderr()) // The cursor is still after the question.
 		return fmt.Errorf("%w: nothing was changed", err)
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	if err := s.triage.CheckCount(command.Context(), counted.Confirmed, counted.Matched()); err != nil {
+		return fmt.Errorf("nothing was changed: %w. Run the command again", err)
+	}
+	return nil
 }
 
 // stoppedEarly returns the error of a change that has stopped after some of its batches. result describes the changed

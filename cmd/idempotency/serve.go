@@ -29,6 +29,9 @@ By default, the UI is read-only, hides payloads, and listens on a free port of
 127.0.0.1. The errors of inbox messages may quote a payload, so beyond loopback
 they need --show-payloads too.
 
+Every page names the server and the database, as the DSN does, but no user or
+password. An action is rejected if it was confirmed under another name.
+
 To share the UI with a team, mount a handler of package tickets in your
 application. That package's documentation describes the pages and actions:
 https://pkg.go.dev/github.com/gorm-idempotency/idempotency/tickets
@@ -106,6 +109,7 @@ func (s *serveCommand) run(command *cobra.Command, _ []string, db *gorm.DB) erro
 // uiConfig shows errors by default only on the loopback interface, so that a shared UI reveals no part of a payload.
 func (s *serveCommand) uiConfig(address net.Addr) webui.Config {
 	return webui.Config{
+		Database:         fmt.Sprintf("%s, table %s", s.database, s.table),
 		RetentionUnknown: s.config.Retention == unknownRetention,
 		Actions:          webui.Feature{Enabled: s.allowActions, Setting: "idempotency serve --allow-actions"},
 		Payloads:         webui.Feature{Enabled: s.showPayloads, Setting: "idempotency serve --show-payloads"},

@@ -135,3 +135,50 @@ func TestServeBeyondLoopbackWarnsAndHidesErrors(t *testing.T) {
 		}
 	}
 }
+
+func TestServeRejectsAFormForAnotherDatabase(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		productionDSN := dsnWithDeadLetter(t)
+		stagingDSN := dsnWithDeadLetter(t)
+		production := startServe(t, "--dsn", productionDSN, "--allow-actions")
+		staging := startServe(t, "--dsn", stagingDSN, "--allow-actions")
+		stagingReplica := startServe(t, "--dsn", stagingDSN, "--allow-actions")
+		order := regexp.MustCompile(`name="order" value="([^"]*)"`).FindStringSubmatch(staging.page(t, "confirm=discard&dead", nil))
+		if order == nil {
+			t.Fatal("got a confirmation without a form")
+		}
+		form := url.Values{"order": {order[1]}}
+
+		if body := production.page(t, "", form); !strings.Contains(body, "another database") {
+			t.Errorf("got a page without the rejection:\n%s", body)
+		}
+		runSteps(t, productionDSN, []step{{args: "list --dead", want: "evt_1"}})
+		if body := stagingReplica.page(t, "", form); !strings.Contains(body, "Discarded 1 message<") {
+			t.Errorf("got a page without the result:\n%s", body)
+		}
+	})
+}
+
+func TestEveryPageOfServeNamesItsDatabase(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := dsnWithDeadLetter(t)
+		var name string
+		query := perDatabase(t, "SELECT current_database()", "SELECT DATABASE()", "SELECT file FROM pragma_database_list WHERE name = 'main'")
+		if err := testsql.Open(t, dsn).Raw(query).Scan(&name).Error; err != nil || name == "" {
+			t.Fatalf("got the name %q, and error %v", name, err)
+		}
+		server := startServe(t, "--dsn", dsn, "--allow-actions")
+		pages := []string{server.page(t, "", url.Values{"order": {"damaged"}})}
+		for _, query := range words("", "id=evt_1", "id=unknown", "dead", "pending", "failed", "confirm=discard&dead", "dead&since=malformed") {
+			pages = append(pages, server.page(t, query, nil))
+		}
+		for _, body := range pages {
+			_, visible, _ := strings.Cut(body, "<header>")
+			if !strings.Contains(visible, name) {
+				t.Errorf("got a page without %q:\n%s", name, visible)
+			}
+		}
+	})
+}

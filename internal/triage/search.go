@@ -249,6 +249,19 @@ func only(sequence events, keep func(Event) bool) events {
 	}
 }
 
+// atMost ends a sequence after a positive number of events.
+func atMost(limit int64, sequence events) events {
+	return func(yield func(Event, error) bool) {
+		remaining := limit
+		for event, err := range sequence {
+			remaining--
+			if !yield(event, err) || remaining == 0 {
+				return
+			}
+		}
+	}
+}
+
 func failureEvents(failures []store.Failure, err error) ([]Event, error) {
 	converted := make([]Event, len(failures))
 	for i, failure := range failures {

@@ -61,6 +61,9 @@ type Selection struct {
 
 	// Counted is set only in [Summary.Confirmed].
 	Counted Newest
+
+	// FirstReceipt is when the oldest pending message was received. It is set only in [Summary.Confirmed].
+	FirstReceipt time.Time `json:",omitzero"`
 }
 
 // Newest has the time of the newest failure for each kind of event. One time for all would not do, because the kinds
@@ -98,6 +101,9 @@ func (s Selection) receivedAfterCount(message Event) bool {
 	isRevived := message.hasAllAttempts && !message.IsHeld() && message.NextAttempt.After(s.Counted.Queued)
 	return s.wasCounted() && (isRevived || message.FirstAt.After(s.Counted.Receipt))
 }
+
+// precedesCount reports whether a pending message is older than all that were counted. It was then probably a dead letter.
+func (s Selection) precedesCount(message Event) bool { return message.FirstAt.Before(s.FirstReceipt) }
 
 func (s Selection) wasCounted() bool { return s.Counted != Newest{} }
 

@@ -84,6 +84,9 @@ type Summary struct {
 	Confirmed Selection
 }
 
+// Matched returns the number of events that the selection has matched, including those that a retry omits.
+func (s Summary) Matched() int64 { return s.Total() + s.Redelivered }
+
 const maxRunningKeys = 100
 
 // Group is the events of a [Summary] that have the same reason, apart from IDs, or that are held back.
@@ -292,6 +295,9 @@ func (s Selection) extendedTo(event Event) Selection {
 	case Pending:
 		s.Counted.Waiting = later(s.Counted.Waiting, event.FailedAt)
 		s.Counted.Receipt = later(s.Counted.Receipt, event.FirstAt)
+		if s.FirstReceipt.IsZero() || s.precedesCount(event) {
+			s.FirstReceipt = event.FirstAt
+		}
 		if event.hasAllAttempts {
 			s.Counted.Queued = later(s.Counted.Queued, event.NextAttempt)
 		}

@@ -267,4 +267,28 @@ var recoveryMutants = []mutant{
 		pkg:   "tickets",
 		tests: []string{"TestLargeRetryIsSpreadOut"},
 	},
+	{
+		name:  "answer-covers-more-than-was-counted",
+		file:  "internal/triage/recover.go",
+		old:   "if count > shown {",
+		new:   "if count < 0 {",
+		pkg:   "tickets",
+		tests: []string{"TestActionIsRejectedIfItWouldChangeMoreThanWasCounted"},
+	},
+	{
+		name:  "cancel-exceeds-its-count",
+		file:  "internal/triage/recover.go",
+		old:   "if options.Limit > 0 {",
+		new:   "if options.Limit < 0 {",
+		pkg:   "tickets",
+		tests: []string{"TestCancelChangesNoMoreThanWasCounted"},
+	},
+	{
+		name:  "form-applies-to-another-database",
+		file:  "internal/tooling/webui/action.go",
+		old:   "confirmed.Database != h.config.Database",
+		new:   "false",
+		pkg:   "cmd/idempotency",
+		tests: []string{"TestServeRejectsAFormForAnotherDatabase"},
+	},
 }

@@ -84,6 +84,18 @@ func (p *page) actionLinks(f filter) []actionLink {
 // maxFormBytes is enough for an order whose texts have the maximum length and are all escaped.
 const maxFormBytes = 256 << 10
 
+// These errors reject an order that would change other events than its confirmation has shown.
+var (
+	errOtherDatabase = &requestError{
+		status:  http.StatusConflict,
+		message: "The confirmation was for another database. Go back, reload the page and confirm again.",
+	}
+	errMoreThanConfirmed = &requestError{
+		status:  http.StatusConflict,
+		message: "Nothing was changed, because more events match now than you have confirmed. Go back, reload the page and confirm again.",
+	}
+)
+
 // serveAction carries out a confirmed order, and redirects to its result. Repeating the request is harmless, because
 // the selection excludes the events that have failed or arrived after the confirmation.
 func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
@@ -133,6 +145,9 @@ func (h handler) parseAction(r *http.Request) (actionRequest, error) {
 	if err != nil {
 		return actionRequest{}, err
 	}
+	if confirmed.Database != h.config.Database {
+		return actionRequest{}, errOtherDatabase
+	}
 	request := actionRequest{order: confirmed, action: actionNamed(confirmed.Action), force: r.PostForm.Get("force") == "yes", remoteAddr: r.RemoteAddr}
 	return request, h.config.checkErrorAccess(confirmed.Selection)
 }
@@ -140,6 +155,13 @@ func (h handler) parseAction(r *http.Request) (actionRequest, error) {
 // run returns the counts of the result, also with an error.
 func (h handler) run(ctx context.Context, request actionRequest) (actionResult, error) {
 	t, err := triage.Of(h.db)
+	if err != nil {
+		return actionResult{}, err
+	}
+	err = t.CheckCount(ctx, request.Selection, request.Count)
+	if errors.Is(err, triage.ErrMoreThanCounted) {
+		return actionResult{}, errMoreThanConfirmed
+	}
 	if err != nil {
 		return actionResult{}, err
 	}
@@ -152,7 +174,7 @@ func (h handler) run(ctx context.Context, request actionRequest) (actionResult, 
 		done, err := retryLast(ctx, t, request.Selection, retryOptions)
 		return actionResult{Changed: done.Total(), Skipped: done.Expired}, err
 	case cancelAction:
-		done, err := t.Cancel(ctx, request.Selection, triage.CancelOptions{})
+		done, err := t.Cancel(ctx, request.Selection, triage.CancelOptions{Limit: request.Count})
 		return actionResult{Changed: done.Cancelled, Skipped: done.Remaining.Total(), Missed: max(request.Count-done.Cancelled, 0)}, err
 	}
 	done, err := t.Discard(ctx, request.Selection, nil)

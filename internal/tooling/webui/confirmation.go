@@ -33,6 +33,9 @@ type confirmation struct {
 	// HasOrderingKeys reports that the action also affects the messages that the selected ones hold back.
 	HasOrderingKeys bool
 
+	// Sources has the sources of the events, sorted.
+	Sources []string
+
 	Groups groupList
 
 	// Duration is how long the workers need at least for a retry.
@@ -89,6 +92,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	}
 
 	c := &confirmation{Action: requested, Count: summary.Total(), HasOrderingKeys: summary.Ordered > 0, Groups: p.newGroupList(summary)}
+	c.Sources = sourcesOf(summary)
 	if requested.Retries() {
 		c.Expired = summary.Expired
 		c.Cancelled = summary.Cancelled
@@ -101,10 +105,25 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 		query.Set("count", "all")
 		c.CountAllURL = "?" + query.Encode()
 	case c.Count > 0:
-		c.Token = order{Action: requested.Name, Selection: summary.Confirmed, Count: c.Count, ReturnURL: p.Filter.WithGroup("").URL()}.encode()
+		c.Token = order{
+			Action:    requested.Name,
+			Selection: summary.Confirmed,
+			Count:     summary.Matched(),
+			Database:  p.Database,
+			ReturnURL: p.Filter.WithGroup("").URL(),
+		}.encode()
 	}
 	p.Confirmation = c
 	return nil
+}
+
+func sourcesOf(summary triage.Summary) []string {
+	var sources []string
+	for _, group := range summary.Groups {
+		sources = append(sources, group.Sources...)
+	}
+	slices.Sort(sources)
+	return slices.Compact(sources)
 }
 
 // Subject describes the selected events, such as "3 dead letters".
@@ -135,6 +154,9 @@ type order struct {
 	Action    string
 	Selection triage.Selection
 	Count     int64
+
+	// Database is the Config.Database of the confirmation. Another server may have taken over its address since then.
+	Database string `json:",omitempty"`
 
 	// ReturnURL is the page that shows the result.
 	ReturnURL string

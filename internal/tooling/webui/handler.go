@@ -19,6 +19,9 @@ import (
 
 // Config specifies what the web UI may show and do.
 type Config struct {
+	// Database names the database on every page, unless it is empty. It must not contain credentials.
+	Database string
+
 	// RetentionUnknown is set if the plugin's retention may differ from the application's.
 	RetentionUnknown bool
 

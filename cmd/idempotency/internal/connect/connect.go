@@ -3,6 +3,7 @@
 package connect
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -57,6 +58,27 @@ func Dialect(text string) string {
 		return "sqlite"
 	}
 	return dsn.Dialect(text)
+}
+
+// Describe names the database of a DSN, without its credentials. Call it only after [Ping] has succeeded: in a malformed DSN,
+// the name of the host or the database can be a part of the password.
+func Describe(text string) string {
+	switch Dialect(text) {
+	case "sqlite":
+		if file, err := dsn.ParseSQLite(text); err == nil {
+			return "Database " + displayPath(file.Path)
+		}
+	case "mysql":
+		if config, err := ParseMySQL(text); err == nil {
+			return fmt.Sprintf("Database %q on %s", config.DBName, config.Addr)
+		}
+	default:
+		if config, err := dsn.Parse(text); err == nil {
+			_, address := pgconn.NetworkAddress(config.Host, config.Port)
+			return fmt.Sprintf("Database %q on %s", cmp.Or(config.Database, config.User), address) // The server has that default.
+		}
+	}
+	return "Unknown database"
 }
 
 // GooseDialect returns the dialect that the environment variable GOOSE_DRIVER specifies, or "".
