@@ -29,14 +29,14 @@ const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 // crash uses a new event, which is then redelivered. Pings are not interrupted. The test passes if:
 //
 //   - a delivery writes before it reports success: it calls Idempotent or Do, or stores the event for a worker;
-//   - the interrupted delivery returned an error, or committed a key;
+//   - the interrupted delivery returned an error other than ErrSkip, or committed a key;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
 //   - the events change a row or store a response with Respond, or [WithoutRows] is set;
 //   - the event changed as many rows as an event without a crash, both inside and outside the handler's transaction.
 //
-// This finds writes that survive a rollback, such as those on another connection. It also finds writes after the
-// commit, which a crash loses because the retry is a replay. If that loss is acceptable, pass the table to
-// [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
+// Within the limitations below, this finds writes that survive a rollback, such as those on another connection. It also
+// finds writes after the commit, which a crash loses because the retry is a replay. If that loss is acceptable, pass the
+// table to [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
 //
 // Give each event its own data, such as an order. CrashPoints uses two events for each request of a delivery, and a few
 // more. If the data runs out, so that an event fails or changes fewer rows than event 1, the test fails and says for how many
@@ -44,6 +44,12 @@ const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 //
 // # Limitations
 //
+//   - CrashPoints counts changed rows, so it misses a write that changes nothing when it is repeated, such as a status
+//     update or Inbox.Add: on a second pool, or after the commit with its error ignored.
+//   - It misses a write to another database, and a late goroutine's write with tx or the delivery's context, which has ended.
+//   - It expects a retry after every error but ErrSkip, even after one from Permanent.
+//   - An update that sets only a timestamp, as Association's Append does, changes no row within the same millisecond or
+//     second. The test then fails at random: pass that table to [WithExempt].
 //   - Only the writes that event 1 makes are tested. The log names any table that only event 0 has changed.
 //   - If a delivery makes two calls, CrashPoints misses an ignored error of one, because that call may be optional.
 //   - A handler's branches share their crashes. To test each of them fully, call CrashPoints once for each kind of event.
@@ -187,7 +193,8 @@ func (c *crashTest) checkWithoutCrash(event int, sent requestList, err error) {
 		c.t.Fatalf("gormtest: event %d failed without a crash: %v\n%s", event, err, c.seedAdvice(event))
 	}
 	if difference, differs := c.compareWithBaseline(c.collectChanges()); differs {
-		c.t.Fatalf("gormtest: event %d ended before the remaining crash points\n%s as for event 1\n%s", event, difference, c.seedAdvice(event))
+		c.t.Fatalf("gormtest: event %d ended before the remaining crash points\n%s as for event 1\n%s%s",
+			event, difference, c.seedAdvice(event), difference.timestampAdvice())
 	}
 	c.coverage.requireInstead(sent)
 }
@@ -201,24 +208,37 @@ func (c *crashTest) checkRecovery(event int, location, response string, err erro
 	}
 	succeeded := err == nil
 	changes := c.collectChanges()
-	if succeeded && changes.claims() == 0 {
+	committed := changes.claims() > 0
+	if succeeded && !committed {
 		c.t.Fatalf("gormtest: event %d was acknowledged but not committed when the connection broke %s\n"+
 			"report success only if Idempotent or Do returns no error; "+inboxAdvice, event, location)
 	}
 
-	retryResponse, err := c.deliver(c.db, event)
-	if err != nil {
-		c.t.Fatalf("gormtest: event %d failed (retried because the connection broke %s): %v\n%s", event, location, err, c.seedAdvice(event))
+	retryResponse, retryErr := c.retry(event, changes)
+	if retryErr != nil {
+		c.t.Fatalf("gormtest: event %d failed (retried because the connection broke %s): %v\n%s", event, location, retryErr, c.seedAdvice(event))
+	}
+	if isSkip(err) && !committed { // The retry was not skipped, so the crash has caused the skip.
+		c.t.Fatalf("gormtest: event %d was acknowledged with ErrSkip but not committed when the connection broke %s\n"+
+			"return the database's error, and skip only after a specific one, such as gorm.ErrRecordNotFound", event, location)
 	}
 	if succeeded {
 		c.requireSameResponse(event, response, retryResponse)
 	}
 	changes = append(changes, c.collectChanges()...)
 	if difference, differs := c.compareWithBaseline(changes); differs {
-		c.t.Fatalf("gormtest: event %d was retried because the connection broke %s\n%s as without a crash%s\n%s",
-			event, location, difference, c.describeOutsideWrites(changes), c.crashAdvice(event, difference))
+		c.t.Fatalf("gormtest: event %d was retried because the connection broke %s\n%s as without a crash%s\n%s%s",
+			event, location, difference, c.describeOutsideWrites(changes), c.crashAdvice(event, difference), difference.timestampAdvice())
 	}
 	c.requireReplay(event, retryResponse)
+}
+
+// retry delivers a crashed event again. A skip is an error unless the crashed delivery has committed the event.
+func (c *crashTest) retry(event int, crashed changeSet) (string, error) {
+	if crashed.claims() > 0 {
+		return c.redeliver(event)
+	}
+	return c.deliver(c.db, event)
 }
 
 // countDifference is a number of changes that differs from the baseline.
@@ -229,6 +249,16 @@ type countDifference struct {
 
 func (d countDifference) String() string {
 	return fmt.Sprintf("%s: got %d, want %d", d.kind, d.got, d.want)
+}
+
+// timestampAdvice returns a further line for a count that may depend on the clock, or "". The journal omits an update that
+// changes no value. Advice to exempt a table would hide the bug of a write outside the handler's transaction.
+func (d countDifference) timestampAdvice() string {
+	if d.kind.table == "" || d.kind.outsideClaimTx {
+		return ""
+	}
+	return fmt.Sprintf("\nif an update sets only a timestamp such as updated_at, as Association's Append does, "+
+		"it changes no row within the same millisecond or second: pass WithExempt(%q)", d.kind.table)
 }
 
 // compareWithBaseline returns the first difference, in alphabetical order.

@@ -3,13 +3,14 @@ package gormtest
 import (
 	"errors"
 	"fmt"
+	"net"
 	"regexp"
 	"slices"
 	"strings"
 )
 
-// errBroken is the error of the request that is interrupted.
-var errBroken = errors.New("gormtest: simulated connection failure")
+// errBroken is the error of the request that is interrupted. Its type makes it transient, like that of a real connection.
+var errBroken error = &net.OpError{Op: "gormtest", Err: errors.New("simulated connection failure")}
 
 // crashTiming is when a connection breaks, relative to a request.
 type crashTiming string

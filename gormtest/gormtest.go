@@ -29,9 +29,11 @@
 //   - [Record] detects writes outside the handler's transaction, and HTTP calls during it.
 //   - [RequireSingleConn] detects the use of a second connection during a transaction.
 //
-// They cannot see writes to a queue, a cache or a file. On PostgreSQL they need a handle that uses pgx, the default
-// driver of gorm.io/driver/postgres. They open their own connections with the handle's configuration, but without its
-// pool options, its Tracer, or pipelining.
+// They cannot see writes to another database, a queue, a cache or a file. For the other bugs that they miss, see
+// docs/reference/testing.md#which-test-finds-which-bug.
+//
+// On PostgreSQL they need a handle that uses pgx, the default driver of gorm.io/driver/postgres. They open their own
+// connections with the handle's configuration, but without its pool options, its Tracer, or pipelining.
 //
 // # Race tests
 //
@@ -47,7 +49,8 @@
 //     does not support it.
 //   - An in-memory SQLite database has one connection. A read or write outside the handler's transaction blocks until
 //     the timeout of [WithTimeout].
-//   - A crash is simulated with a rollback, after which the code under test cannot use its connection.
+//   - A crash is simulated with a rollback, after which the code under test cannot use its connection. On SQLite, the
+//     error is that of a full disk.
 //   - Changes to SQLite's virtual tables, and MyISAM writes that survive a rollback, are not detected.
 //
 // # The PostgreSQL server
@@ -60,7 +63,8 @@
 // If no server is available, the test fails. It is never skipped, because that would leave idempotency untested.
 //
 // On your own server, each test's database is dropped when the test ends. Databases left by a killed process are
-// dropped a day later. One template database, gormtest_template_…, remains for each role and schema version.
+// dropped a day later. One template database, gormtest_template_…, remains for each role and schema version. A test
+// never gets the database that the DSN names: if a connection reaches any other database than the new one, the test fails.
 //
 // # Dependencies
 //

@@ -75,6 +75,26 @@ func (h *harness) deliver(db *gorm.DB, event int) (string, error) {
 	return response, delivery.err
 }
 
+// redeliver is deliver for an event that has been committed. A skip then acknowledges a duplicate, without a response.
+func (h *harness) redeliver(event int) (string, error) {
+	response, err := h.deliver(h.db, event)
+	if isSkip(err) {
+		return skippedResponse, nil
+	}
+	return response, err
+}
+
+// isSkip reports whether a delivery has acknowledged its event with ErrSkip.
+func isSkip(err error) bool { return err != nil && idempotency.Decide(err) == idempotency.Ack }
+
+// skippedResponse stands for the response of a skipped duplicate.
+const skippedResponse = "ErrSkip"
+
+// isEmptyResponse reports whether an encoded response is a skip, nil, or a Result with the status 200 and no content.
+func isEmptyResponse(response string) bool {
+	return response == skippedResponse || response == "null" || response == "200 map[] "
+}
+
 // encodeResponse returns a response as comparable text, without Result.Replayed and exempt headers.
 func (h *harness) encodeResponse(value any) (string, error) {
 	if result, ok := value.(*idempotency.Result); ok && result != nil {
@@ -126,7 +146,10 @@ func (h *harness) requireClaim(event int, response string) changeSet {
 // requireReplay redelivers a processed event, and fails the test unless it changes nothing and gets the same response.
 func (h *harness) requireReplay(event int, wantResponse string) {
 	h.t.Helper()
-	response := h.mustDeliver(event, "redelivery")
+	response, err := h.redeliver(event)
+	if err != nil {
+		h.t.Fatalf("gormtest: event %d failed (redelivery): %v", event, err)
+	}
 	changes := h.collectChanges()
 	if len(changes) > 0 {
 		h.t.Fatalf("gormtest: a duplicate of event %d changed the database%s\n"+
@@ -138,7 +161,8 @@ func (h *harness) requireReplay(event int, wantResponse string) {
 
 func (h *harness) requireSameResponse(event int, first, second string) {
 	h.t.Helper()
-	if first != second {
+	bothEmpty := isEmptyResponse(first) && isEmptyResponse(second)
+	if first != second && !bothEmpty {
 		h.t.Fatalf("gormtest: a duplicate of event %d got a different response: %s\n"+
 			"return the response that the handler stored with Respond or DoValue\n"+
 			"if a header is expected to differ, pass its name to WithExempt", event, describeDifference(first, second))

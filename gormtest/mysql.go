@@ -8,6 +8,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
 )
 
@@ -26,7 +27,7 @@ func (mysqlDialect) subtractSeconds(column string) string {
 
 // openPool discards a connection after a crash, because the interrupted call may have changed its session's settings.
 func (mysqlDialect) openPool(r *Recorder) (*sql.DB, error) {
-	return openRelayPool(r, driver.ErrBadConn), nil
+	return openRelayPool(r, crashErrors{request: store.ConnectionLost(errBroken), conn: driver.ErrBadConn}), nil
 }
 
 func (mysqlDialect) canOverlapHandlers(r *Recorder) bool {

@@ -17,20 +17,26 @@ import (
 // openRelayPool returns a pool that forwards each request to the user's pool, reports it to the recorder, and simulates
 // the planned crash. It borrows the user's connections, because a new connection to an in-memory SQLite database would
 // open a different database.
-//
-// crashErr is reported to the user's pool for a connection that has crashed. driver.ErrBadConn discards the connection,
-// and nil keeps it.
-func openRelayPool(r *Recorder, crashErr error) *sql.DB {
+func openRelayPool(r *Recorder, crash crashErrors) *sql.DB {
 	ctx, cancel := context.WithCancel(context.Background())
-	pool := sql.OpenDB(&relayConnector{recorder: r, crashErr: crashErr, lifetime: ctx, cancel: cancel})
+	pool := sql.OpenDB(&relayConnector{recorder: r, crash: crash, lifetime: ctx, cancel: cancel})
 	pool.SetMaxIdleConns(0) // The journal may need the user's only connection.
 	return pool
+}
+
+// crashErrors are the errors with which a relay reports a crash.
+type crashErrors struct {
+	// request is returned to the code under test. The plugin must classify it as it does a real failure of that database.
+	request error
+
+	// conn is reported to the user's pool. driver.ErrBadConn discards the connection, and nil keeps it.
+	conn error
 }
 
 // relayConnector is the driver.Connector of [openRelayPool].
 type relayConnector struct {
 	recorder   *Recorder
-	crashErr   error
+	crash      crashErrors
 	lastConnID atomic.Uint32
 
 	// lifetime ends when the pool is closed.
@@ -47,7 +53,7 @@ func (c *relayConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	conn := &relayConn{recorder: c.recorder, crashErr: c.crashErr, id: c.lastConnID.Add(1), borrowed: borrowed}
+	conn := &relayConn{recorder: c.recorder, crash: c.crash, id: c.lastConnID.Add(1), borrowed: borrowed}
 	context.AfterFunc(c.lifetime, func() { _ = conn.Close() })
 	return conn, nil
 }
@@ -64,7 +70,7 @@ type relayConn struct {
 	driver.Conn
 
 	recorder *Recorder
-	crashErr error
+	crash    crashErrors
 	id       uint32
 
 	// mu guards the fields below, because the connector may close the connection at any time.
@@ -124,9 +130,9 @@ func (c *relayConn) send(text string, request func() error) error {
 		_ = request()
 	}
 	c.abortLocked()
-	_ = c.borrowed.Raw(func(any) error { return c.crashErr })
+	_ = c.borrowed.Raw(func(any) error { return c.crash.conn })
 	_ = c.borrowed.Close()
-	return errBroken
+	return c.crash.request
 }
 
 // targetLocked returns where to send a statement. After driver.ErrBadConn, a statement on borrowed itself would wait for

@@ -2,12 +2,14 @@ package gormtest
 
 import (
 	"database/sql"
+	"errors"
 	"fmt"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 )
 
 // sqliteDialect is the dialect of SQLite.
@@ -21,9 +23,11 @@ func (sqliteDialect) subtractSeconds(column string) string {
 	return fmt.Sprintf("strftime('%%Y-%%m-%%d %%H:%%M:%%f', substr(%[1]s, 1, 23), -? || ' seconds') || substr(%[1]s, 24)", column)
 }
 
-// openPool keeps a connection after a crash, because an in-memory database would be lost with it.
+// openPool keeps a connection after a crash, because an in-memory database would be lost with it. SQLite has no connection
+// that could break, so the crash is a full disk, which is also temporary and also ends the transaction.
 func (sqliteDialect) openPool(r *Recorder) (*sql.DB, error) {
-	return openRelayPool(r, nil), nil
+	diskFull := sqlite.DiskFull(errors.New("gormtest: simulated failure: database or disk is full"))
+	return openRelayPool(r, crashErrors{request: diskFull}), nil
 }
 
 func (sqliteDialect) canOverlapHandlers(*Recorder) bool { return false }

@@ -521,4 +521,28 @@ var testToolMutants = []mutant{
 		pkg:   "tests",
 		tests: []string{"TestInboxMigrationLeavesAnApplicationsTableAlone"},
 	},
+	{
+		name:  "late-answer-rolls-back-another-migration",
+		file:  "cmd/idempotency/migrate.go",
+		old:   "!slices.Equal(current, applied)",
+		new:   "len(current) < 0",
+		pkg:   "cmd/idempotency",
+		tests: []string{"TestLateAnswerDoesNotRollBackAnotherMigration"},
+	},
+	{
+		name:  "gormtest-opens-the-developers-database",
+		file:  "internal/tooling/pgtemplate/pgtemplate.go",
+		old:   "if opened != database {",
+		new:   "if false {",
+		pkg:   "internal/tooling/pgtemplate",
+		tests: []string{"TestPoolerWithOneDatabaseIsRejected"},
+	},
+	{
+		name:  "crash-points-takes-a-skip-for-a-retry",
+		file:  "gormtest/crash.go",
+		old:   "isSkip(err) && !committed",
+		new:   "false",
+		pkg:   "tests",
+		tests: []string{"TestCrashPointsFailsASkipThatLosesTheEvent"},
+	},
 }

@@ -125,10 +125,13 @@ func recognize(err error) error {
 	case containsText(err, "readonly database"):
 		return recognizedError{error: err, code: codeReadOnly}
 	case containsText(err, "database or disk is full"):
-		return recognizedError{error: err, code: codeFull}
+		return DiskFull(err)
 	}
 	return err
 }
+
+// DiskFull gives an error the result code of a full disk.
+func DiskFull(err error) error { return recognizedError{error: err, code: codeFull} }
 
 // recognizedError is an error whose code was inferred from its text.
 type recognizedError struct {
