@@ -41,6 +41,9 @@ type Config struct {
 	// Backoff returns the delay after a failed attempt, the first of which is 1. [New] calls it to find the longest delay,
 	// and workers call it concurrently. By default the delay doubles from a second to six hours, so that 25 attempts take
 	// about two and a half days.
+	//
+	// A negative delay counts as zero. If you double the delay, limit the exponent, as in time.Second<<min(attempt, 6).
+	// Limiting only the result is not enough, because time.Second<<34 overflows. New warns of such an overflow.
 	Backoff func(attempt int) time.Duration
 
 	// Timeout limits an attempt, and is the deadline of the handler's context. It is from a millisecond to a day. The
@@ -139,15 +142,20 @@ func (c Config) validate() error {
 	return nil
 }
 
-// delayAfter returns the delay after a failed attempt. If Backoff panics, the default applies.
-func (c Config) delayAfter(attempt int) (delay time.Duration) {
+// delayAfter returns the delay after a failed attempt.
+func (c Config) delayAfter(attempt int) time.Duration {
+	return max(c.requestedDelay(attempt), 0)
+}
+
+// requestedDelay returns the result of Backoff, which may be negative. If Backoff is nil or panics, the default applies.
+func (c Config) requestedDelay(attempt int) (delay time.Duration) {
 	longest := defaultBackoff(attempt)
 	delay = longest - upTo(longest/10) // Messages that have failed together do not return together.
 	if c.Backoff == nil {
 		return delay
 	}
 	defer func() { _ = recover() }()
-	return max(c.Backoff(attempt), 0)
+	return c.Backoff(attempt)
 }
 
 func defaultBackoff(attempt int) time.Duration {
@@ -155,18 +163,42 @@ func defaultBackoff(attempt int) time.Duration {
 	return min(firstDefaultBackoff<<min(attempt-1, enoughDoublings), longestDefaultBackoff)
 }
 
-// longestBackoff returns the longest delay between two attempts. Of a very long schedule, it examines the beginning.
-func (c Config) longestBackoff() time.Duration {
+// backoffSample has the requested delays between a message's attempts, in order.
+type backoffSample []time.Duration
+
+// sampleBackoff calls Backoff once for each retry. Of a very long schedule, it examines the beginning.
+func (c Config) sampleBackoff() backoffSample {
 	const examined = 1000
-	backoff := c.delayAfter
+	backoff := c.requestedDelay
 	if c.Backoff == nil {
 		backoff = defaultBackoff
 	}
-	var longest time.Duration
+	var sample backoffSample
 	for attempt := 1; attempt < min(c.MaxAttempts, examined); attempt++ {
-		longest = max(longest, backoff(attempt))
+		sample = append(sample, backoff(attempt))
+	}
+	return sample
+}
+
+// longest returns the longest delay between two attempts.
+func (s backoffSample) longest() time.Duration {
+	var longest time.Duration
+	for _, delay := range s {
+		longest = max(longest, delay)
 	}
 	return longest
+}
+
+// overflow returns the first attempt whose delay has overflowed. Jitter can make a delay slightly negative, but an overflow
+// makes it negative by years.
+func (s backoffSample) overflow() (attempt int, found bool) {
+	const lowestByJitter = -24 * time.Hour
+	for i, delay := range s {
+		if delay < lowestByJitter {
+			return i + 1, true
+		}
+	}
+	return 0, false
 }
 
 // upTo returns a random duration from zero to limit.

@@ -99,10 +99,12 @@ func newInbox(gormDB *gorm.DB) (*inbox.Inbox, error) {
 }
 
 // backoff is partly random, so that messages that have failed together are not retried together.
+//
+//nolint:gosec // Jitter is not a secret.
 func backoff(attempt int) time.Duration {
 	doublings := min(attempt-1, 6) // An unlimited shift would overflow.
 	longest := min(time.Second<<doublings, time.Minute)
-	return longest - rand.N(longest/2) //nolint:gosec // Jitter is not a secret.
+	return longest - rand.N(longest/2)
 }
 
 // register gives each source its handler, and returns the routes.
