@@ -75,3 +75,16 @@ func TestImportStopsAtAnInvalidID(t *testing.T) {
 		requireEqual(t, "keys", a.count("idempotency_keys"), 0)
 	})
 }
+
+// Such an ID is valid, but its key would not match the event's.
+func TestImportStopsAtAPaddedID(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		for _, padded := range []string{"old  ", " old"} {
+			requireError(t, importIDs(t.Context(), a.db, jobs, []string{padded}), idempotency.ErrInvalidKey)
+		}
+		requireEqual(t, "keys", a.count("idempotency_keys"), 0)
+		requireNoError(t, importIDs(t.Context(), a.db, jobs, []string{"tenant old"}))
+	})
+}
