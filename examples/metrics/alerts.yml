@@ -1,15 +1,19 @@
 # Alert rules for the gauges of idempotencyotel.ObserveTable, and for the textfile recipe in README.md.
 #
-# The labels job, namespace and database identify a database, and each is optional. The rules drop the other labels of a
-# process, because a deploy can change them. Each condition is checked per process, so a healthy one hides no other.
+# Each rule starts with its condition, which is checked per process, so that a healthy process hides no other.
+# The list after "without" is the same in every rule. It drops the labels of a process or a release, so that replicas share
+# an alert, and a deploy does not restart it. Every other label stays on the alert, and tells databases apart.
 #
-# If several databases share a job and a namespace, give each its own value of the label "database". Or add your own
-# label after "database" in the rules. Otherwise they share their alerts: see "Several databases" in README.md.
+# "Several databases" in README.md has a query that checks your labels, and the commands that add one to the rules.
 groups:
   - name: idempotency-events
     rules:
       - alert: IdempotencyDeadLetters
-        expr: max by (job, namespace, database, source) (idempotency_dead_letters) > 0
+        expr: >-
+          max(idempotency_dead_letters > 0)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: warning
         annotations:
@@ -18,7 +22,11 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/troubleshooting.md#dead-letters
 
       - alert: IdempotencyInboxStalled
-        expr: max by (job, namespace, database, source) (idempotency_inbox_lag_seconds) > 5 * 60
+        expr: >-
+          max(idempotency_inbox_lag_seconds > 5 * 60)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 5m
         labels:
           severity: warning
@@ -30,7 +38,11 @@ groups:
       # By default, a message is retried for two and a half days before it becomes a dead letter. A dead letter that you
       # retry keeps its age, so "for" gives the workers time to process it.
       - alert: IdempotencyMessageKeepsFailing
-        expr: max by (job, namespace, database, source) (idempotency_oldest_pending_seconds > 60 * 60 and idempotency_retrying_messages > 0)
+        expr: >-
+          max(idempotency_oldest_pending_seconds > 60 * 60 and idempotency_retrying_messages > 0)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -42,7 +54,11 @@ groups:
       # The hour allows for the provider's own retries. Lower it for a provider that never retries.
       # An API's clients may never retry a rejection: exclude their sources, as in {source!="http"}.
       - alert: IdempotencyUnresolvedFailures
-        expr: max by (job, namespace, database, source) (idempotency_oldest_failure_seconds) > 60 * 60
+        expr: >-
+          max(idempotency_oldest_failure_seconds > 60 * 60)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: warning
         annotations:
@@ -56,12 +72,32 @@ groups:
       # requires that a key has gone: one that was seen in the last two days would now be older than the oldest. The hour
       # allows for the delay between an inspection and its scrape.
       # An age of 0 means no keys. It is ignored, because a normal sweep deletes the last key of a retired source.
+      #
+      # The part after "or" is a fallback. If a deploy changes a label that "without" lacks, the first part forgets the old
+      # keys. So the fallback groups by the usual labels of a database, and fires if no process has seen those keys for 15 minutes.
       - alert: IdempotencyKeysDeletedEarly
         expr: >-
-          max by (job, namespace, database, source) (
-            (0 < idempotency_oldest_key_seconds < idempotency_retry_horizon_seconds)
-            < on (job, namespace, database, source) group_left ()
-            max_over_time((max by (job, namespace, database, source) (idempotency_oldest_key_seconds > 0) - time())[2d:1m]) + time() - 60 * 60
+          (
+            min(0 < idempotency_oldest_key_seconds < idempotency_retry_horizon_seconds)
+            without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+              cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+              controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+            < time() - 60 * 60 + max_over_time((
+              max(idempotency_oldest_key_seconds > 0)
+              without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+                cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+                controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+              - time()
+            )[2d:1m])
+          )
+          or on (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name, source)
+          (
+            max(max_over_time(idempotency_oldest_key_seconds[15m]))
+              by (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name, source)
+            < max(idempotency_retry_horizon_seconds and idempotency_oldest_key_seconds > 0)
+              by (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name, source)
+            < max(max_over_time(idempotency_oldest_key_seconds[1d]) - 60 * 60)
+              by (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name, source)
           )
         labels:
           severity: critical
@@ -76,10 +112,13 @@ groups:
     rules:
       - alert: IdempotencyCritical
         expr: >-
-          max by (job, namespace, database, check) (
-            idempotency_findings{check=~"schema|inbox-schema|privileges|deleted-early|outside-group"}
-            or idempotency_finding{severity="critical"}
-          ) > 0
+          max(
+            idempotency_findings{check=~"schema|inbox-schema|privileges|deleted-early|outside-group"} > 0
+            or idempotency_finding{severity="critical"} > 0
+          )
+          without (severity, instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: critical
         annotations:
@@ -89,10 +128,13 @@ groups:
 
       - alert: IdempotencyWarning
         expr: >-
-          max by (job, namespace, database, check) (
-            idempotency_findings{check!~"schema|inbox-schema|privileges|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox"}
-            or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox"}
-          ) > 0
+          max(
+            idempotency_findings{check!~"schema|inbox-schema|privileges|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox"} > 0
+            or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox"} > 0
+          )
+          without (severity, instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -104,15 +146,18 @@ groups:
   # While one of these fires, some of the rules above cannot.
   - name: idempotency-monitoring
     rules:
-      # Either no database reports, or one that reported in the last day has stopped. "up" excludes a job or a namespace
-      # that was removed, or scaled to zero.
+      # Either no database reports, or one that reported in the last day has stopped. "up" excludes a job, a namespace
+      # or an app that was removed, or scaled to zero.
+      # This rule groups by the usual labels of a database. With "without", a label missing from that list would fire it after each deploy.
       - alert: IdempotencyMetricsAbsent
         expr: >-
           (absent(idempotency_findings) and absent(idempotency_keys))
           or on () (
-            group by (job, namespace, database) (last_over_time(idempotency_findings[1d]) or last_over_time(idempotency_keys[1d]))
-            unless group by (job, namespace, database) (idempotency_findings or idempotency_keys)
-            and on (job, namespace) up
+            group(last_over_time(idempotency_findings[1d]) or last_over_time(idempotency_keys[1d]))
+              by (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name)
+            unless group(idempotency_findings or idempotency_keys)
+              by (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name)
+            and on (job, namespace, app) up
           )
         for: 15m
         labels:
@@ -123,7 +168,11 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#missing-metrics
 
       - alert: IdempotencyInboxUnreadable
-        expr: min by (job, namespace, database) (idempotency_inbox_readable) == 0
+        expr: >-
+          max(idempotency_inbox_readable == 0)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -133,7 +182,11 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#inbox-table
 
       - alert: IdempotencyFailuresUnreadable
-        expr: min by (job, namespace, database) (idempotency_failures_readable) == 0
+        expr: >-
+          max(idempotency_failures_readable == 0)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -143,7 +196,11 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#failures-table
 
       - alert: IdempotencyOldestKeyUnreadable
-        expr: max by (job, namespace, database, source) (idempotency_retry_horizon_seconds unless idempotency_oldest_key_seconds)
+        expr: >-
+          max(idempotency_retry_horizon_seconds unless idempotency_oldest_key_seconds)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -154,7 +211,11 @@ groups:
 
       # Only for the recipe: node_exporter keeps serving a file that is no longer updated.
       - alert: IdempotencyDoctorStopped
-        expr: time() - min by (job, namespace, database, file) (node_textfile_mtime_seconds{file=~".*keys.prom"}) > 15 * 60
+        expr: >-
+          max(time() - node_textfile_mtime_seconds{file=~".*keys.prom"} > 15 * 60)
+          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
+            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: warning
         annotations:

@@ -185,7 +185,7 @@ func TestAlertForDeletedKeysTellsDatabasesApart(t *testing.T) {
 		"by namespace":      {labels: `job="shop",namespace=%q`, rules: "alerts.yml"},
 		"by job":            {labels: `job=%q`, rules: "alerts.yml"},
 		"by database":       {labels: production + `,database=%q`, rules: "alerts.yml"},
-		"by an added label": {labels: production + `,cluster=%q`, rules: rulesWithCluster(t)},
+		"by an added label": {labels: production + `,tenant=%q`, rules: rulesWith(t, "tenant")},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -195,7 +195,7 @@ func TestAlertForDeletedKeysTellsDatabasesApart(t *testing.T) {
 				keysOf(pod(of("emptied"), 1), 0, time.Hour, truncatedAge),
 				keysOf(pod(of("emptied"), 2), time.Hour, end, truncatedAge),
 				keysOf(pod(of("healthy"), 1), 0, end, steadyAge),
-				keysOf(pod(of("new"), 1), 0, end, func(now time.Duration) time.Duration { return now }),
+				keysOf(pod(of("new"), 1), 0, end, newAge),
 				keysOf(pod(of("idle"), 1), 0, end, func(time.Duration) time.Duration { return 0 }),
 				exported(production, 0, end, inspected),
 			)
@@ -207,11 +207,10 @@ func TestAlertForDeletedKeysTellsDatabasesApart(t *testing.T) {
 	}
 }
 
-// If only an unknown label tells two databases apart, they share the alert. README.md describes the false one.
+// If only the labels of a process tell two databases apart, they share the alert. README.md describes the false one.
 func TestAlertForDeletedKeysIsNotHiddenByAnotherDatabase(t *testing.T) {
 	t.Parallel()
 	const end = 3 * time.Hour
-	young := func(now time.Duration) time.Duration { return now }
 	empty := func(time.Duration) time.Duration { return 0 }
 	fires := firingAt(end, `alertname="IdempotencyKeysDeletedEarly",source="stripe",`+production)
 	tests := map[string]struct {
@@ -220,16 +219,16 @@ func TestAlertForDeletedKeysIsNotHiddenByAnotherDatabase(t *testing.T) {
 	}{
 		"emptied and healthy": {first: truncatedAge, second: steadyAge, want: fires},
 		"emptied and idle":    {first: truncatedAge, second: empty, want: fires},
-		"new and healthy":     {first: young, second: steadyAge, want: fires},
-		"new and idle":        {first: young, second: empty, want: firingAt(end)},
+		"new and healthy":     {first: newAge, second: steadyAge, want: fires},
+		"new and idle":        {first: newAge, second: empty, want: firingAt(end)},
 		"idle and healthy":    {first: empty, second: steadyAge, want: firingAt(end)},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			input := slices.Concat(
-				keysOf(production+`,shard="1"`, 0, end, test.first),
-				keysOf(production+`,shard="2"`, 0, end, test.second),
+				keysOf(production+`,instance="1"`, 0, end, test.first),
+				keysOf(production+`,instance="2"`, 0, end, test.second),
 				exported(production, 0, end, inspected),
 			)
 			if output, err := runPromtool(t, "alerts.yml", 5*time.Minute, input, []query{test.want}); err != nil {

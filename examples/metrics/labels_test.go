@@ -75,8 +75,9 @@ func TestAlertsSurviveADeployAndTellDatabasesApart(t *testing.T) {
 		"by job":       {`job="shop"`, `job="staging"`, `job="shop"`, "alerts.yml"},
 		"by database":  {`database="eu"`, `database="us"`, `database="eu"`, "alerts.yml"},
 
-		"by an added label":   {`cluster="eu"`, `cluster="us"`, `cluster="eu"`, rulesWithCluster(t)},
-		"by an unknown label": {production + `,shard="1"`, production + `,shard="2"`, production, "alerts.yml"},
+		"by an added label":   {`tenant="eu"`, `tenant="us"`, `tenant="eu"`, rulesWith(t, "tenant")},
+		"by an unknown label": {production + `,shard="1"`, production + `,shard="2"`, production + `,shard="1"`, "alerts.yml"},
+		"by no label":         {production, production, production, "alerts.yml"},
 	}
 	for rule, c := range conditions {
 		for name, test := range tests {
@@ -86,7 +87,7 @@ func TestAlertsSurviveADeployAndTellDatabasesApart(t *testing.T) {
 				input := slices.Concat(
 					exported(pod(test.failing, 1), 0, evaluationTime, c.failing...),
 					exported(pod(test.failing, 2), deploy, evaluationTime, c.failing...),
-					exported(pod(test.healthy, 1), 0, evaluationTime, gauges...),
+					exported(pod(test.healthy, 4), 0, evaluationTime, gauges...),
 				)
 				afterTheDeploy := evaluationTime + time.Minute
 				input = append(input, exported(pod(test.failing, 3), afterTheDeploy, afterTheDeploy, c.failing...)...)
@@ -132,9 +133,9 @@ func TestAlertForAbsentMetricsIsNotHiddenByStaging(t *testing.T) {
 			want:  []string{absent + otherDatabase},
 		},
 		"a database that only the user's own attribute identifies": {
-			rules: rulesWithCluster(t),
-			input: exported(staging+`,cluster="eu"`, 0, stop, inspected),
-			want:  []string{absent + staging + `,cluster="eu"`},
+			rules: rulesWith(t, "tenant"),
+			input: exported(staging+`,tenant="eu"`, 0, stop, inspected),
+			want:  []string{absent + staging + `,tenant="eu"`},
 		},
 		"a deploy": {
 			input: slices.Concat(
@@ -142,7 +143,8 @@ func TestAlertForAbsentMetricsIsNotHiddenByStaging(t *testing.T) {
 				exported(pod(production, 2), stop, evaluationTime, inspected, scraped),
 			),
 		},
-		"the namespace is removed": {input: exported(pod(production, 1), 0, stop, inspected, scraped)},
+		"one of two applications is removed": {input: exported(pod(staging+`,app="old"`, 1), 0, stop, inspected, scraped)},
+		"the namespace is removed":           {input: exported(pod(production, 1), 0, stop, inspected, scraped)},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
@@ -208,10 +210,10 @@ func firingAt(at time.Duration, alerts ...string) query {
 	return firing
 }
 
-// rulesWithCluster runs the command in README.md on a copy of alerts.yml, and returns the resulting file.
-func rulesWithCluster(t *testing.T) string {
+// rulesWith runs the command in README.md that adds the label to a copy of alerts.yml, and returns the resulting file.
+func rulesWith(t *testing.T, label string) string {
 	t.Helper()
-	recipe := regexp.MustCompile(`(?m)^ *sed .*`).FindString(readFile(t, "README.md"))
+	recipe := regexp.MustCompile(`(?m)^ *sed .*` + label + `.*`).FindString(readFile(t, "README.md"))
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "alerts.yml"), []byte(readFile(t, "alerts.yml")), 0o600); err != nil {
 		t.Fatal(err)
