@@ -110,7 +110,7 @@ var recoveryMutants = []mutant{
 	{
 		name:  "cancel-includes-later-messages",
 		file:  "internal/triage/recover.go",
-		old:   " && !selection.receivedAfterCount(message)",
+		old:   "selection.receivedAfterCount(message) || ",
 		new:   "",
 		pkg:   "tests/triage",
 		tests: []string{"TestCancelCoversOnlyWhatWasCounted"},
