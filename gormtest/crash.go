@@ -42,6 +42,9 @@ const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 // more. If the data runs out, so that an event fails or changes fewer rows than event 1, the test fails and says for how many
 // events to seed. A test that passes logs the number of crashes.
 //
+// The simulated error overrules a handler's ErrSkip, as a real one does. On a server it is also transient, so webhook.Handler
+// retries it, except at the claim: that failure tests the code around the endpoint.
+//
 // # Limitations
 //
 //   - CrashPoints counts changed rows, so it misses a write that changes nothing when it is repeated, such as a status

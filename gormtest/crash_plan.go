@@ -9,8 +9,14 @@ import (
 	"strings"
 )
 
-// errBroken is the error of the request that is interrupted. Its type makes it transient, like that of a real connection.
-var errBroken error = &net.OpError{Op: "gormtest", Err: errors.New("simulated connection failure")}
+// These are the errors of the request that is interrupted.
+var (
+	// errBroken is transient, like the error of a real connection, so that it overrules a handler's ErrSkip.
+	errBroken error = &net.OpError{Op: "gormtest", Err: errors.New("simulated connection failure")}
+
+	// errBrokenClaim is not transient. If webhook.Handler could retry every crash, no failure would reach the code around it.
+	errBrokenClaim = errors.New("gormtest: simulated connection failure")
+)
 
 // crashTiming is when a connection breaks, relative to a request.
 type crashTiming string
@@ -177,20 +183,25 @@ func (r *Recorder) setCrashPlan(plan *crashPlan) {
 }
 
 // countRequest adds the most recently recorded statement to the crash plan. It returns when the connection must break,
-// or noCrash.
-func (r *Recorder) countRequest() crashTiming {
+// or noCrash. The request must then fail with the returned error, which is usualErr unless the request is a delivery's own claim.
+func (r *Recorder) countRequest(usualErr error) (crashTiming, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	plan := r.crashPlan
 	if plan == nil || plan.hasCrashed() {
-		return noCrash
+		return noCrash, nil
 	}
 	next := plan.sent.next(r.statements[len(r.statements)-1])
 	plan.sent = append(plan.sent, next)
 
 	timing := plan.choose(plan.sent)
-	if timing != noCrash {
-		plan.location = next.location(timing)
+	if timing == noCrash {
+		return noCrash, nil
 	}
-	return timing
+	plan.location = next.location(timing)
+	isOutermostClaim := r.isClaim(next.statement.Text) && !next.kind.inClaimTx
+	if isOutermostClaim {
+		return timing, errBrokenClaim
+	}
+	return timing, usualErr
 }

@@ -23,18 +23,18 @@ type pgStream struct {
 	writer   io.Writer
 	recorder *Recorder
 
-	// dropReply makes the next read discard the server's reply and fail.
-	dropReply bool
+	// replyErr, unless it is nil, makes the next read discard the server's reply and fail.
+	replyErr error
 }
 
 // Write implements io.Writer.
 func (s *pgStream) Write(messages []byte) (int, error) {
 	if s.isDeliveryStep(messages) {
-		switch s.recorder.countRequest() {
+		switch timing, err := s.recorder.countRequest(errBroken); timing {
 		case crashBefore:
-			return 0, errBroken
+			return 0, err
 		case crashAfter:
-			s.dropReply = true
+			s.replyErr = err
 		}
 	}
 	return s.writer.Write(messages)
@@ -42,7 +42,7 @@ func (s *pgStream) Write(messages []byte) (int, error) {
 
 // Read implements io.Reader.
 func (s *pgStream) Read(p []byte) (int, error) {
-	if !s.dropReply {
+	if s.replyErr == nil {
 		return s.reader.Read(p)
 	}
 	// The server has executed the request once it sends ReadyForQuery: a header, followed by one status byte.
@@ -57,7 +57,7 @@ func (s *pgStream) Read(p []byte) (int, error) {
 		tail = append(tail, p[:n]...)
 		tail = tail[max(0, len(tail)-readyForQueryLen):]
 	}
-	return 0, errBroken
+	return 0, s.replyErr
 }
 
 // isDeliveryStep reports whether messages execute a statement of the delivery. Preparing a statement does not count.

@@ -122,7 +122,7 @@ func (c *relayConn) send(text string, request func() error) error {
 	if strings.Contains(text, c.recorder.failuresTable) { // Recording an earlier failure must not use up a planned crash.
 		return request()
 	}
-	timing := c.recorder.countRequest()
+	timing, crashErr := c.recorder.countRequest(c.crash.request)
 	if timing == noCrash {
 		return request()
 	}
@@ -132,7 +132,7 @@ func (c *relayConn) send(text string, request func() error) error {
 	c.abortLocked()
 	_ = c.borrowed.Raw(func(any) error { return c.crash.conn })
 	_ = c.borrowed.Close()
-	return c.crash.request
+	return crashErr
 }
 
 // targetLocked returns where to send a statement. After driver.ErrBadConn, a statement on borrowed itself would wait for

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
 	"testing"
 	"time"
 
@@ -146,5 +147,18 @@ func TestCrashPointsNamesAnUnchangedTimestamp(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		runCrashPoints(t, slowFrom(2)).assertFailure(t, `rows changed in wallets: got 2, want 1.*updated_at.*WithExempt\("wallets"\)`)
 		runCrashPoints(t, slowFrom(2), gormtest.WithExempt("wallets")).assertPassed(t)
+	})
+}
+
+// webhook.Handler retries a transient failure, so a test with only such failures would never reach the code around it.
+func TestCrashPointsFindsABugAroundARetryingEndpoint(t *testing.T) {
+	t.Parallel()
+	ignoresTheStatus := func(db *gorm.DB) http.Handler {
+		endpoint := webhook.Handler(db, webhook.GitHub("secret"), func(tx *gorm.DB, _ webhook.Event) error { return atomicAdd(tx) })
+		return http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { endpoint.ServeHTTP(httptest.NewRecorder(), r) })
+	}
+	request := func(event int) *http.Request { return gormtest.GitHub(event).Request("secret") }
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, gormtest.Serve(ignoresTheStatus, request)).assertFailure(t, "acknowledged but not committed")
 	})
 }
