@@ -105,7 +105,7 @@ type Admin interface { //nolint:interfacebloat // It lists every query that a da
 	RetentionApplies(ctx context.Context, retentions Retentions) (bool, error)
 
 	// LongestRetention returns the longest retention of a source's unexpired keys, or zero if none has an expiry time. It
-	// reads all keys of the source, without a time limit. It returns an error that wraps ErrSchema if the table is missing.
+	// reads all keys of the source, in batches. It returns an error that wraps ErrSchema if the table is missing.
 	LongestRetention(ctx context.Context, source string) (time.Duration, error)
 
 	// SetRetention rewrites the expiry times of one batch of keys, atomically. It returns an error that wraps ErrSchema

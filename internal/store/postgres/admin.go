@@ -93,15 +93,31 @@ func (a admin) RetentionApplies(ctx context.Context, retentions store.Retentions
 	return applies, statementError("check whether the retention applies to any key", err)
 }
 
-// LongestRetention implements store.Admin.
+// LongestRetention implements store.Admin. It uses short statements, because the role may have a statement_timeout.
 func (a admin) LongestRetention(ctx context.Context, source string) (time.Duration, error) {
-	query := `SELECT coalesce(max(extract(epoch FROM expires_at - claimed_at)), 0)::double precision FROM ` + a.table.Quoted() + `
-WHERE source = ($1::text::jsonb #>> '{}') AND expires_at > now() AND isfinite(expires_at) AND isfinite(claimed_at)`
+	const (
+		keysPerStatement = 5000
+		maxSeconds       = float64(math.MaxInt64 / time.Second)
+	)
+	query := `SELECT count(*), ` + encodedText("max(event_id)") + `, coalesce(max(extract(epoch FROM retention)), 0)::double precision
+FROM (SELECT event_id, CASE WHEN expires_at > now() AND isfinite(expires_at) AND isfinite(claimed_at) THEN expires_at - claimed_at END AS retention
+  FROM ` + a.table.Quoted() + ` WHERE source = ($1::text::jsonb #>> '{}') AND event_id > ($2::text::jsonb #>> '{}')
+  ORDER BY event_id LIMIT $3::bigint) AS keys`
 
-	var seconds float64
-	err := forEachRow(ctx, a.pool(), scanInto(&seconds), query, canonjson.ASCII(source))
-	const maxSeconds = float64(math.MaxInt64 / time.Second)
-	return fromSeconds(min(seconds, maxSeconds)), statementError("read the retention of keys", err)
+	var longest time.Duration
+	var lastEventID base64Bytes
+	for {
+		var count int64
+		var seconds float64
+		args := []any{canonjson.ASCII(source), canonjson.ASCII(string(lastEventID)), keysPerStatement}
+		if err := forEachRow(ctx, a.pool(), scanInto(&count, &lastEventID, &seconds), query, args...); err != nil {
+			return 0, statementError("read the retention of keys", err)
+		}
+		longest = max(longest, fromSeconds(min(seconds, maxSeconds)))
+		if count < keysPerStatement {
+			return longest, nil
+		}
+	}
 }
 
 // SetRetention implements store.Admin.
