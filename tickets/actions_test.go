@@ -15,6 +15,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -286,6 +287,39 @@ func TestActionIsRejectedIfItWouldChangeMoreThanWasCounted(t *testing.T) {
 		}
 		production.wantTypicalDead()
 		production.wantIDs("idempotency_keys_failures", "evt_1", "evt_2", "evt_3")
+	})
+}
+
+// Replicas of idempotency serve can reach one database through different hosts, and so have different names for it.
+func TestFormAppliesUnderAnotherNameOnlyToItsOwnDatabase(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		newDatabase := func(failedAt time.Time) *incident {
+			i := newIncident(t)
+			i.kill("github", "bug", "dead")
+			i.deliver("github", errors.New("timeout"), "pending")
+			execSQL(t, i.db, testsql.InsertFailures(t, testsql.Failure{Source: "stripe", EventID: "failed", Last: failedAt}))
+			return i
+		}
+		serving := func(i *incident, name string) http.Handler {
+			return webui.New(i.db, webui.Config{Database: name, Actions: webui.Feature{Enabled: true}})
+		}
+		production := newDatabase(time.Now().Add(-time.Hour))
+		staging := newDatabase(time.Now())
+		for _, action := range []struct{ target, question, result string }{
+			{"/?confirm=dismiss&failed", "Dismiss 1 unresolved failure?", "Dismissed 1"},
+			{"/?confirm=discard&dead", "Discard 1 dead letter?", "Discarded 1"},
+			{"/?confirm=cancel&pending", "Cancel 1 pending message?", "Cancelled 1"},
+		} {
+			form := confirm(t, serving(staging, "staging"), action.target, action.question)
+			w := serve(serving(production, "production"), newPost("/", form.Encode()))
+			if w.Code != http.StatusConflict || !strings.Contains(w.Body.String(), "another database") {
+				t.Errorf("%s: got status %d, want 409:\n%s", action.target, w.Code, w.Body)
+			}
+			submit(t, serving(staging, "staging's pooler"), form, action.result)
+		}
+		production.wantDead("dead")
+		production.wantIDs("idempotency_keys_failures", "failed")
 	})
 }
 

@@ -30,7 +30,8 @@ By default, the UI is read-only, hides payloads, and listens on a free port of
 they need --show-payloads too.
 
 Every page names the server and the database, as the DSN does, but no user or
-password. An action is rejected if it was confirmed under another name.
+password. An action that was confirmed under another name is rejected, unless
+this database has its counted events.
 
 To share the UI with a team, mount a handler of package tickets in your
 application. That package's documentation describes the pages and actions:

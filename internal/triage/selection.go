@@ -105,6 +105,18 @@ func (s Selection) receivedAfterCount(message Event) bool {
 // precedesCount reports whether a pending message is older than all that were counted. It was then probably a dead letter.
 func (s Selection) precedesCount(message Event) bool { return message.FirstAt.Before(s.FirstReceipt) }
 
+// isBoundedBy reports whether a confirmed selection begins or ends exactly at an event.
+func (s Selection) isBoundedBy(event Event) bool {
+	switch event.State {
+	case Failed:
+		return event.FailedAt.Equal(s.Counted.Failure)
+	case Dead:
+		return event.FailedAt.Equal(s.Counted.DeadLetter)
+	default:
+		return event.FirstAt.Equal(s.FirstReceipt) || event.FirstAt.Equal(s.Counted.Receipt)
+	}
+}
+
 func (s Selection) wasCounted() bool { return s.Counted != Newest{} }
 
 // UsesError reports whether the selection depends on the errors of its events.

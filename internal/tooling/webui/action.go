@@ -84,18 +84,6 @@ func (p *page) actionLinks(f filter) []actionLink {
 // maxFormBytes is enough for an order whose texts have the maximum length and are all escaped.
 const maxFormBytes = 256 << 10
 
-// These errors reject an order that would change other events than its confirmation has shown.
-var (
-	errOtherDatabase = &requestError{
-		status:  http.StatusConflict,
-		message: "The confirmation was for another database. Go back, reload the page and confirm again.",
-	}
-	errMoreThanConfirmed = &requestError{
-		status:  http.StatusConflict,
-		message: "Nothing was changed, because more events match now than you have confirmed. Go back, reload the page and confirm again.",
-	}
-)
-
 // serveAction carries out a confirmed order, and redirects to its result. Repeating the request is harmless, because
 // the selection excludes the events that have failed or arrived after the confirmation.
 func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
@@ -145,11 +133,31 @@ func (h handler) parseAction(r *http.Request) (actionRequest, error) {
 	if err != nil {
 		return actionRequest{}, err
 	}
-	if confirmed.Database != h.config.Database {
-		return actionRequest{}, errOtherDatabase
-	}
 	request := actionRequest{order: confirmed, action: actionNamed(confirmed.Action), force: r.PostForm.Get("force") == "yes", remoteAddr: r.RemoteAddr}
 	return request, h.config.checkErrorAccess(confirmed.Selection)
+}
+
+// checkOrder rejects an order that would change other events than its confirmation has shown. Another name does not prove
+// that the database is another, because replicas can reach one database through different hosts.
+func (h handler) checkOrder(ctx context.Context, t triage.Triage, confirmed order) error {
+	reject := func(reason string) error {
+		message := "Nothing was changed, because " + reason + ". Go back, reload the page and confirm again."
+		return &requestError{status: http.StatusConflict, message: message}
+	}
+	if confirmed.Database != h.config.Database {
+		isSameDatabase, err := t.HasCountedEvent(ctx, confirmed.Selection)
+		if err != nil {
+			return err
+		}
+		if !isSameDatabase {
+			return reject("the confirmation seems to be for another database")
+		}
+	}
+	err := t.CheckCount(ctx, confirmed.Selection, confirmed.Count)
+	if errors.Is(err, triage.ErrMoreThanCounted) {
+		return reject("more events match now than you have confirmed")
+	}
+	return err
 }
 
 // run returns the counts of the result, also with an error.
@@ -158,11 +166,7 @@ func (h handler) run(ctx context.Context, request actionRequest) (actionResult, 
 	if err != nil {
 		return actionResult{}, err
 	}
-	err = t.CheckCount(ctx, request.Selection, request.Count)
-	if errors.Is(err, triage.ErrMoreThanCounted) {
-		return actionResult{}, errMoreThanConfirmed
-	}
-	if err != nil {
+	if err := h.checkOrder(ctx, t, request.order); err != nil {
 		return actionResult{}, err
 	}
 	retryOptions := triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate}
