@@ -11,9 +11,9 @@ groups:
       - alert: IdempotencyDeadLetters
         expr: >-
           max(idempotency_dead_letters > 0)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: warning
         annotations:
@@ -24,9 +24,9 @@ groups:
       - alert: IdempotencyInboxStalled
         expr: >-
           max(idempotency_inbox_lag_seconds > 5 * 60)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 5m
         labels:
           severity: warning
@@ -40,9 +40,9 @@ groups:
       - alert: IdempotencyMessageKeepsFailing
         expr: >-
           max(idempotency_oldest_pending_seconds > 60 * 60 and idempotency_retrying_messages > 0)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -56,9 +56,9 @@ groups:
       - alert: IdempotencyUnresolvedFailures
         expr: >-
           max(idempotency_oldest_failure_seconds > 60 * 60)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: warning
         annotations:
@@ -79,14 +79,14 @@ groups:
         expr: >-
           (
             min(0 < idempotency_oldest_key_seconds < idempotency_retry_horizon_seconds)
-            without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-              cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-              controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+            without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+              host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+              rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
             < time() - 60 * 60 + max_over_time((
               max(idempotency_oldest_key_seconds > 0)
-              without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-                cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-                controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+              without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+                host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+                rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
               - time()
             )[2d:1m])
           )
@@ -116,9 +116,9 @@ groups:
             idempotency_findings{check=~"schema|inbox-schema|privileges|deleted-early|outside-group"} > 0
             or idempotency_finding{severity="critical"} > 0
           )
-          without (severity, instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (severity, instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: critical
         annotations:
@@ -132,9 +132,9 @@ groups:
             idempotency_findings{check!~"schema|inbox-schema|privileges|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox"} > 0
             or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox"} > 0
           )
-          without (severity, instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (severity, instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -146,8 +146,8 @@ groups:
   # While one of these fires, some of the rules above cannot.
   - name: idempotency-monitoring
     rules:
-      # Either no database reports, or one that reported in the last day has stopped. "up" excludes a job, a namespace
-      # or an app that was removed, or scaled to zero.
+      # Either no database reports, or one that reported in the last day has stopped. "up" excludes a job or a namespace
+      # that was removed, or scaled to zero.
       # This rule groups by the usual labels of a database. With "without", a label missing from that list would fire it after each deploy.
       - alert: IdempotencyMetricsAbsent
         expr: >-
@@ -157,7 +157,7 @@ groups:
               by (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name)
             unless group(idempotency_findings or idempotency_keys)
               by (job, namespace, database, app, cluster, env, exported_job, exported_namespace, k8s_namespace_name, deployment_environment_name)
-            and on (job, namespace, app) up
+            and on (job, namespace) up
           )
         for: 15m
         labels:
@@ -170,9 +170,9 @@ groups:
       - alert: IdempotencyInboxUnreadable
         expr: >-
           max(idempotency_inbox_readable == 0)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -184,9 +184,9 @@ groups:
       - alert: IdempotencyFailuresUnreadable
         expr: >-
           max(idempotency_failures_readable == 0)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -198,9 +198,9 @@ groups:
       - alert: IdempotencyOldestKeyUnreadable
         expr: >-
           max(idempotency_retry_horizon_seconds unless idempotency_oldest_key_seconds)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         for: 15m
         labels:
           severity: warning
@@ -213,9 +213,9 @@ groups:
       - alert: IdempotencyDoctorStopped
         expr: >-
           max(time() - node_textfile_mtime_seconds{file=~".*keys.prom"} > 15 * 60)
-          without (instance, exported_instance, service_instance_id, pod, k8s_pod_name, k8s_pod_uid, node, k8s_node_name, host_name,
-            cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
-            controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
+          without (instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
+            host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
+            rollouts_pod_template_hash, controller_revision_hash, chart, helm_sh_chart, version, app_kubernetes_io_version, service_version, otel_scope_name, otel_scope_version)
         labels:
           severity: warning
         annotations:

@@ -143,8 +143,11 @@ func TestAlertForAbsentMetricsIsNotHiddenByStaging(t *testing.T) {
 				exported(pod(production, 2), stop, evaluationTime, inspected, scraped),
 			),
 		},
-		"one of two applications is removed": {input: exported(pod(staging+`,app="old"`, 1), 0, stop, inspected, scraped)},
-		"the namespace is removed":           {input: exported(pod(production, 1), 0, stop, inspected, scraped)},
+		"a database whose label app is not on its target": {
+			input: exported(staging+`,app="orders"`, 0, stop, inspected),
+			want:  []string{absent + staging + `,app="orders"`},
+		},
+		"the namespace is removed": {input: exported(pod(production, 1), 0, stop, inspected, scraped)},
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {

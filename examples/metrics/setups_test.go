@@ -29,9 +29,11 @@ const (
 )
 
 var (
-	ofAHost        = []string{"instance", "otel_scope_version"}
-	ofAPod         = []string{"instance", "pod", "node", "otel_scope_version"}
-	ofADeployment  = append([]string{"pod_template_hash", "helm_sh_chart", "app_kubernetes_io_version", "version"}, ofAPod...)
+	ofAHost       = []string{"instance", "otel_scope_version"}
+	ofAPod        = []string{"instance", "pod", "node", "otel_scope_version"}
+	ofADeployment = append(
+		[]string{"kubernetes_pod_name", "pod_template_hash", "rollouts_pod_template_hash", "helm_sh_chart", "app_kubernetes_io_version", "version"}, ofAPod...,
+	)
 	ofAStatefulSet = append(
 		[]string{"controller_revision_hash", "statefulset_kubernetes_io_pod_name", "apps_kubernetes_io_pod_index", "chart"}, ofAPod...,
 	)
