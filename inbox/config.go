@@ -42,8 +42,9 @@ type Config struct {
 	// and workers call it concurrently. By default the delay doubles from a second to six hours, so that 25 attempts take
 	// about two and a half days.
 	//
-	// A negative delay counts as zero. If you double the delay, limit the exponent, as in time.Second<<min(attempt, 6).
-	// Limiting only the result is not enough, because time.Second<<34 overflows. New warns of such an overflow.
+	// If you double the delay, limit the exponent, as in time.Second<<min(attempt, 6). Limiting only the result is not enough,
+	// because time.Second<<34 overflows. A negative delay counts as zero, and after a panic the default applies. New warns
+	// of a panic, and of a delay below minus one day.
 	Backoff func(attempt int) time.Duration
 
 	// Timeout limits an attempt, and is the deadline of the handler's context. It is from a millisecond to a day. The
@@ -144,18 +145,19 @@ func (c Config) validate() error {
 
 // delayAfter returns the delay after a failed attempt.
 func (c Config) delayAfter(attempt int) time.Duration {
-	return max(c.requestedDelay(attempt), 0)
+	delay, _ := c.requestedDelay(attempt)
+	return max(delay, 0)
 }
 
 // requestedDelay returns the result of Backoff, which may be negative. If Backoff is nil or panics, the default applies.
-func (c Config) requestedDelay(attempt int) (delay time.Duration) {
+func (c Config) requestedDelay(attempt int) (delay time.Duration, panicked bool) {
 	longest := defaultBackoff(attempt)
 	delay = longest - upTo(longest/10) // Messages that have failed together do not return together.
 	if c.Backoff == nil {
-		return delay
+		return delay, false
 	}
-	defer func() { _ = recover() }()
-	return c.Backoff(attempt)
+	defer func() { panicked = recover() != nil }()
+	return c.Backoff(attempt), false
 }
 
 func defaultBackoff(attempt int) time.Duration {
@@ -163,42 +165,36 @@ func defaultBackoff(attempt int) time.Duration {
 	return min(firstDefaultBackoff<<min(attempt-1, enoughDoublings), longestDefaultBackoff)
 }
 
-// backoffSample has the requested delays between a message's attempts, in order.
-type backoffSample []time.Duration
+// backoffSample describes the delays between a message's attempts.
+type backoffSample struct {
+	longest time.Duration
+
+	// These are the first attempts at which Backoff has overflowed or panicked, or zero.
+	firstOverflow int
+	firstPanic    int
+}
 
 // sampleBackoff calls Backoff once for each retry. Of a very long schedule, it examines the beginning.
 func (c Config) sampleBackoff() backoffSample {
-	const examined = 1000
-	backoff := c.requestedDelay
+	const (
+		examined       = 1000
+		lowestByJitter = -24 * time.Hour // Jitter can make a delay slightly negative. An overflow makes it negative by years.
+	)
 	if c.Backoff == nil {
-		backoff = defaultBackoff
+		c.Backoff = defaultBackoff
 	}
 	var sample backoffSample
 	for attempt := 1; attempt < min(c.MaxAttempts, examined); attempt++ {
-		sample = append(sample, backoff(attempt))
-	}
-	return sample
-}
-
-// longest returns the longest delay between two attempts.
-func (s backoffSample) longest() time.Duration {
-	var longest time.Duration
-	for _, delay := range s {
-		longest = max(longest, delay)
-	}
-	return longest
-}
-
-// overflow returns the first attempt whose delay has overflowed. Jitter can make a delay slightly negative, but an overflow
-// makes it negative by years.
-func (s backoffSample) overflow() (attempt int, found bool) {
-	const lowestByJitter = -24 * time.Hour
-	for i, delay := range s {
+		delay, panicked := c.requestedDelay(attempt)
+		sample.longest = max(sample.longest, delay)
 		if delay < lowestByJitter {
-			return i + 1, true
+			sample.firstOverflow = cmp.Or(sample.firstOverflow, attempt)
+		}
+		if panicked {
+			sample.firstPanic = cmp.Or(sample.firstPanic, attempt)
 		}
 	}
-	return 0, false
+	return sample
 }
 
 // upTo returns a random duration from zero to limit.

@@ -18,7 +18,7 @@ func TestDefaultScheduleLastsTwoAndAHalfDays(t *testing.T) {
 	if first := config.delayAfter(1); first < 900*time.Millisecond || first > time.Second {
 		t.Errorf("the first delay is %v, want about a second", first)
 	}
-	if got := config.sampleBackoff().longest(); got != 6*time.Hour {
+	if got := config.sampleBackoff().longest; got != 6*time.Hour {
 		t.Errorf("the longest delay is %v, want 6 hours", got)
 	}
 }

@@ -75,10 +75,20 @@ func TestOverflowingBackoffIsReported(t *testing.T) {
 	}
 }
 
+// With jitter, an overflow is a panic, because rand.N rejects a negative limit.
+func TestPanickingBackoffIsReported(t *testing.T) {
+	t.Parallel()
+	unlimited := func(attempt int) time.Duration {
+		longest := min(time.Second<<attempt, time.Minute)
+		return longest - rand.N(longest/2)
+	}
+	a := newAppWithoutTable(t, setup{inbox: inbox.Config{MaxAttempts: 1000, Backoff: unlimited}})
+	a.requireLogged("Config.Backoff panics at attempt 34,", 1)
+}
+
 func TestCorrectBackoffIsNotReported(t *testing.T) {
 	t.Parallel()
 	a := newAppWithoutTable(t, setup{})
-	schedule := []time.Duration{0, time.Second, time.Minute}
 	for name, config := range map[string]inbox.Config{
 		"default":             {MaxAttempts: 1000},
 		"constant":            {MaxAttempts: 1000, Backoff: constantBackoff(time.Second)},
@@ -87,7 +97,6 @@ func TestCorrectBackoffIsNotReported(t *testing.T) {
 		"jitter with zeros":   {MaxAttempts: 1000, Backoff: func(int) time.Duration { return rand.N[time.Duration](3) * time.Second }},
 		"jitter below zero":   {MaxAttempts: 1000, Backoff: func(int) time.Duration { return rand.N(time.Minute) - 10*time.Second }},
 		"immediate at first":  {MaxAttempts: 1000, Backoff: func(n int) time.Duration { return time.Duration(n/100) * time.Second }},
-		"panic after a table": {MaxAttempts: 1000, Backoff: func(n int) time.Duration { return schedule[n-1] }},
 		"too few to overflow": {MaxAttempts: 34, Backoff: func(n int) time.Duration { return min(time.Second<<n, time.Minute) }},
 	} {
 		_, err := inbox.New(a.db, config)
