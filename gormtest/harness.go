@@ -62,6 +62,9 @@ func (h *harness) deliver(db *gorm.DB, event int) (string, error) {
 	delivery := startTask(h.t.Context(), h.id, func(ctx context.Context) error {
 		value, err := h.codeUnderTest(ctx, db.WithContext(ctx), event)
 		h.setCrashPlan(nil) // A worker that outlives the delivery is not part of it.
+		if isSkip(err) {    // The test reports this error only for a new event.
+			return fmt.Errorf("%w (only a duplicate may be skipped, so test events that the handler processes)", err)
+		}
 		if err != nil {
 			return err
 		}

@@ -123,7 +123,7 @@ func TestCrashPointsAsksForTheDataOfASkippedEvent(t *testing.T) {
 		return creditsInHandler(ctx, db, event)
 	}
 	testdb.Each(t, func(t *testing.T) {
-		runCrashPoints(t, hasDataForTwoEvents).assertFailure(t, "event 2 failed .*seed data")
+		runCrashPoints(t, hasDataForTwoEvents).assertFailure(t, "event 2 failed .*only a duplicate may be skipped.*seed data")
 	})
 }
 

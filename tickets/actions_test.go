@@ -347,7 +347,7 @@ func TestConfirmationNamesTheSourcesOfItsEvents(t *testing.T) {
 		i := newIncident(t)
 		h := i.ui(tickets.Options{AllowActions: true})
 		i.kill("github", "bug", "first")
-		checkPages(t, h, []pageCheck{{target: "/?confirm=discard&dead", want: []string{"<dt>Source</dt><dd><bdi>github</bdi> (any source is selected)"}}})
+		checkPages(t, h, []pageCheck{{target: "/?confirm=discard&dead", want: []string{"<dt>Source</dt><dd>all sources: <bdi>github</bdi><"}}})
 		i.kill("<i>shop</i>", "another bug", "second")
 		checkPages(t, h, []pageCheck{{target: "/?confirm=discard&dead", want: []string{"<bdi>&lt;i&gt;shop&lt;/i&gt;</bdi>, <bdi>github</bdi>"}}})
 	})

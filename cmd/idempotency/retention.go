@@ -103,7 +103,8 @@ func (a *application) confirmBackfill(command *cobra.Command, db *gorm.DB) error
 	for _, source := range sample.Sources {
 		longest[source.Source] = source.LongestRetention
 	}
-	return a.confirmIfShort(command, longest, "The sweep deletes the keys that have no expiry time at the age that you specified.")
+	const consequence = "The sweep deletes the keys that have no expiry time, and the records of failed events, at the age that you specified."
+	return a.confirmIfShort(command, longest, consequence)
 }
 
 // confirmIfShort asks for confirmation if a retention is under a day, or shorter than the longest one of a source's

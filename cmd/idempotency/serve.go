@@ -29,9 +29,9 @@ By default, the UI is read-only, hides payloads, and listens on a free port of
 127.0.0.1. The errors of inbox messages may quote a payload, so beyond loopback
 they need --show-payloads too.
 
-Every page names the server and the database, as the DSN does, but no user or
-password. An action that was confirmed under another name is rejected, unless
-this database has its counted events.
+Every page names the server, the database and the table, without credentials.
+An action that was confirmed under another name is rejected, unless this
+database has its counted events.
 
 To share the UI with a team, mount a handler of package tickets in your
 application. That package's documentation describes the pages and actions:
@@ -90,11 +90,17 @@ func (s *serveCommand) prepare(*cobra.Command, []string) {
 func (s *serveCommand) run(command *cobra.Command, _ []string, db *gorm.DB) error {
 	ctx := command.Context()
 	stderr := command.ErrOrStderr()
+	name, err := s.describeTable(db)
+	if err != nil {
+		return err
+	}
 	listener, err := (&net.ListenConfig{}).Listen(ctx, "tcp", s.listen)
 	if err != nil {
 		return fmt.Errorf("--listen: %w", err)
 	}
-	ui := webui.New(db.Session(&gorm.Session{Logger: requestErrorLogger{db.Logger}}), s.uiConfig(listener.Addr()))
+	config := s.uiConfig(listener.Addr())
+	config.Database = name
+	ui := webui.New(db.Session(&gorm.Session{Logger: requestErrorLogger{db.Logger}}), config)
 	server := &http.Server{Handler: checkHost(s.listen, ui), ReadHeaderTimeout: 10 * time.Second}
 	stop := context.AfterFunc(ctx, func() { _ = server.Close() })
 	defer stop()
@@ -107,10 +113,22 @@ func (s *serveCommand) run(command *cobra.Command, _ []string, db *gorm.DB) erro
 	return nil
 }
 
+// describeTable names the database and the table. On PostgreSQL, tenants may differ only in their search paths.
+func (s *serveCommand) describeTable(db *gorm.DB) (string, error) {
+	usesSearchPath := db.Name() == "postgres" && s.table.Schema == ""
+	if !usesSearchPath {
+		return fmt.Sprintf("%s, table %s", s.database, s.table), nil
+	}
+	var schema string
+	if err := db.Raw("SELECT coalesce(current_schema(), '(none)')").Scan(&schema).Error; err != nil {
+		return "", fmt.Errorf("read the current schema: %w", err)
+	}
+	return fmt.Sprintf("%s, schema %s, table %s", s.database, schema, s.table), nil
+}
+
 // uiConfig shows errors by default only on the loopback interface, so that a shared UI reveals no part of a payload.
 func (s *serveCommand) uiConfig(address net.Addr) webui.Config {
 	return webui.Config{
-		Database:         fmt.Sprintf("%s, table %s", s.database, s.table),
 		RetentionUnknown: s.config.Retention == unknownRetention,
 		Actions:          webui.Feature{Enabled: s.allowActions, Setting: "idempotency serve --allow-actions"},
 		Payloads:         webui.Feature{Enabled: s.showPayloads, Setting: "idempotency serve --show-payloads"},

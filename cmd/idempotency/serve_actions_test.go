@@ -182,3 +182,16 @@ func TestEveryPageOfServeNamesItsDatabase(t *testing.T) {
 		}
 	})
 }
+
+// With a schema for each tenant, only the search path tells two tables apart.
+func TestServeNamesTheSchemaOfItsSearchPath(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		testsql.Exec(t, dsn, `CREATE SCHEMA acme;
+			DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = acme', current_database()); END $$`)
+		if body := startServe(t, "--dsn", dsn).page(t, "", nil); !strings.Contains(body, ", schema acme, table idempotency_keys") {
+			t.Errorf("got a page without the schema:\n%s", body)
+		}
+	}, testdb.PostgreSQL)
+}

@@ -38,7 +38,8 @@ shorten the retention of existing keys, use "idempotency retain".
 A sweep also deletes the records of failed events. Without --retention, it
 deletes only those whose events have since been processed. With --retention, it
 also deletes those whose last failure is older than that, or than a longer AGE
-of their source. It prints their number first, and so does --dry-run.
+of their source. It prints their number first, and does not ask. To see that
+number beforehand, use --dry-run.
 
 With --source, the other sources are still swept. HORIZON is how long the
 provider retries, and AGE must be longer than that.
@@ -102,7 +103,7 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 	flags := command.Flags()
 	flags.Lookup("retention").Usage = "keep keys for at least this `AGE`, such as 30d"
 	flags.Lookup("source").Usage = "keep one source's keys for at least AGE, as `NAME=AGE[/HORIZON]` (repeatable)"
-	flags.BoolVarP(&yes, "yes", "y", false, "accept a short retention without confirmation")
+	flags.BoolVarP(&yes, "yes", "y", false, "accept a short retention for keys without an expiry time")
 	flags.BoolVar(&dryRun, "dry-run", false, "count expired keys without deleting them")
 	flags.BoolVar(&watch, "watch", false, "sweep repeatedly until interrupted")
 	flags.Var(newDurationValue(&config.Interval, 5*time.Minute), "interval", "time between sweeps with --watch")
@@ -292,8 +293,12 @@ func (a *application) checkRetentionFlags(db *gorm.DB) (notes []string, err erro
 		return nil, err
 	}
 	if len(flags.unused) > 0 {
-		notes = append(notes, fmt.Sprintf("In this sweep, no key is affected by %s. A retention can keep keys longer, but never "+
-			`deletes them before their stored expiry time. To change that time, use "idempotency retain".`, strings.Join(flags.unused, " or ")))
+		note := fmt.Sprintf("In this sweep, no key is affected by %s. A retention can keep keys longer, but never "+
+			`deletes them before their stored expiry time. To change that time, use "idempotency retain".`, strings.Join(flags.unused, " or "))
+		if a.config.Retention != unknownRetention {
+			note += " The retention does apply to the records of failures, which a sweep deletes at that age."
+		}
+		notes = append(notes, note)
 	}
 	return notes, nil
 }

@@ -252,7 +252,7 @@ func TestSweepReportsTheFailuresThatItDeletes(t *testing.T) {
 
 		sweep := strings.Fields("sweep --retention 7d --source bank=15d")
 		i.run(
-			lookupCase{args: sweep, want: words("This sweep deletes the records of 2 failed events", "0 keys deleted")},
+			lookupCase{args: sweep, want: words("This sweep deletes the records of 2 failed events", "0 keys deleted", "does apply to the records of failures")},
 			lookupCase{args: sweep, unwanted: silent},
 		)
 		i.assertState(incidentState{failures: 2})
@@ -267,7 +267,7 @@ func TestSweepQuestionNamesEverySourceWithALongerRetention(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{
 			{expiringKeys(t, "adyen", 1, 60) + expiringKeys(t, "bank", 1, 90) + keys(t, "old", 30), "sweep --retention 30d", 1, `"adyen"|"bank"`},
-			{"", "sweep --retention 1m", 1, `m means minutes|"adyen"|"bank"|deletes the keys that have no expiry time`},
+			{"", "sweep --retention 1m", 1, `m means minutes|"adyen"|"bank"|deletes the keys that have no expiry time|records of failed events`},
 		})
 	}, testdb.LegacySchemas)
 }
