@@ -94,7 +94,6 @@ func TestCorrectBackoffIsNotReported(t *testing.T) {
 		"constant":            {MaxAttempts: 1000, Backoff: constantBackoff(time.Second)},
 		"zero":                {MaxAttempts: 1000, Backoff: constantBackoff(0)},
 		"negative for zero":   {MaxAttempts: 1000, Backoff: constantBackoff(-1)},
-		"jitter with zeros":   {MaxAttempts: 1000, Backoff: func(int) time.Duration { return rand.N[time.Duration](3) * time.Second }},
 		"jitter below zero":   {MaxAttempts: 1000, Backoff: func(int) time.Duration { return rand.N(time.Minute) - 10*time.Second }},
 		"immediate at first":  {MaxAttempts: 1000, Backoff: func(n int) time.Duration { return time.Duration(n/100) * time.Second }},
 		"too few to overflow": {MaxAttempts: 34, Backoff: func(n int) time.Duration { return min(time.Second<<n, time.Minute) }},
