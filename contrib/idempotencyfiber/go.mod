@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.4.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20270104040047-891fcc45c90c
+	github.com/gorm-idempotency/idempotency v0.0.0-20270104084750-21ddd49b6092
 	gorm.io/gorm v1.26.1
 )
 

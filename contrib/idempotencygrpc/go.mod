@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencygrpc
 go 1.25.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20270104040047-891fcc45c90c
+	github.com/gorm-idempotency/idempotency v0.0.0-20270104084750-21ddd49b6092
 	github.com/jackc/pgx/v5 v5.14.1
 	google.golang.org/grpc v1.83.2
 	google.golang.org/protobuf v1.36.11
