@@ -8,6 +8,8 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"errors"
+	"net/http"
+	"net/http/httptest"
 	"testing"
 
 	"gorm.io/gorm"
@@ -151,6 +153,50 @@ func TestStoreWithItsOwnHandleWaitsForTheLock(t *testing.T) {
 			t.Error("the store's write succeeded, want a wait until the cancellation")
 		}
 	}, testdb.RowLocks)
+}
+
+// A pool of one connection stands for a pool whose connections are all held by such handlers.
+func TestCallToTheOwnServerWaitsForAConnection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := newDatabase(t)
+		d.reset()
+		gormDB := openPool(t, d.dsn)
+		requireNoError(t, gormDB.Use(idempotency.New(idempotency.Config{})))
+		pool, err := gormDB.DB()
+		requireNoError(t, err)
+		pool.SetMaxOpenConns(1)
+		read := func(ctx context.Context) error { return readWallet(gormDB.WithContext(ctx), nil) }
+		server := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { _ = read(r.Context()) }))
+		defer server.Close()
+
+		_, err = idempotency.Do(gormDB, "shop", "direct", nil, func(tx *gorm.DB) error { return read(tx.Statement.Context) })
+		requireNoError(t, err)
+
+		waits := pool.Stats().WaitCount
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		ended := make(chan error, 1)
+		go func() {
+			_, err := idempotency.Do(gormDB.WithContext(ctx), "shop", "over HTTP", nil, func(tx *gorm.DB) error {
+				request, err := http.NewRequestWithContext(tx.Statement.Context, http.MethodGet, server.URL, http.NoBody)
+				if err != nil {
+					return err
+				}
+				response, err := server.Client().Do(request)
+				if err != nil {
+					return err
+				}
+				return response.Body.Close()
+			})
+			ended <- err
+		}()
+		await(t, func() bool { return pool.Stats().WaitCount > waits })
+		cancel()
+		if err := <-ended; !errors.Is(err, context.Canceled) {
+			t.Errorf("got error %v, want a wait until the cancellation", err)
+		}
+	})
 }
 
 // SQLite shows no lock waits, so the scenarios cannot run on it.
