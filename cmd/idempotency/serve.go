@@ -113,17 +113,21 @@ func (s *serveCommand) run(command *cobra.Command, _ []string, db *gorm.DB) erro
 	return nil
 }
 
-// describeTable names the database and the table. On PostgreSQL, tenants may differ only in their search paths.
+// describeTable names the database and the table. On PostgreSQL it looks up the table's schema, because tenants may differ
+// only in their search paths. A migration creates a missing table in the current schema.
 func (s *serveCommand) describeTable(db *gorm.DB) (string, error) {
-	usesSearchPath := db.Name() == "postgres" && s.table.Schema == ""
-	if !usesSearchPath {
-		return fmt.Sprintf("%s, table %s", s.database, s.table), nil
+	const schemaQuery = `SELECT coalesce((
+  SELECT nspname FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+  WHERE c.oid = pg_catalog.to_regclass(?::text)), current_schema(), '')`
+
+	table := s.table
+	usesSearchPath := db.Name() == "postgres" && table.Schema == ""
+	if usesSearchPath {
+		if err := db.Raw(schemaQuery, table.Quoted()).Scan(&table.Schema).Error; err != nil {
+			return "", fmt.Errorf("find the schema of %s: %w", s.table, err)
+		}
 	}
-	var schema string
-	if err := db.Raw("SELECT coalesce(current_schema(), '(none)')").Scan(&schema).Error; err != nil {
-		return "", fmt.Errorf("read the current schema: %w", err)
-	}
-	return fmt.Sprintf("%s, schema %s, table %s", s.database, schema, s.table), nil
+	return fmt.Sprintf("%s, table %s", s.database, table), nil
 }
 
 // uiConfig shows errors by default only on the loopback interface, so that a shared UI reveals no part of a payload.

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -65,6 +66,16 @@ func (s serveProcess) page(t *testing.T, query string, form url.Values) string {
 	return string(text)
 }
 
+// form returns what the button of a confirmation page submits.
+func (s serveProcess) form(t *testing.T, query string) url.Values {
+	t.Helper()
+	order := regexp.MustCompile(`name="order" value="([^"]*)"`).FindStringSubmatch(s.page(t, query, nil))
+	if order == nil {
+		t.Fatal("got a confirmation without a form")
+	}
+	return url.Values{"order": {order[1]}}
+}
+
 func TestServeNeedsFlagsForActionsAndPayloads(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -82,11 +93,7 @@ func TestServeNeedsFlagsForActionsAndPayloads(t *testing.T) {
 			t.Errorf("got a page without the payload:\n%s", body)
 		}
 
-		order := regexp.MustCompile(`name="order" value="([^"]*)"`).FindStringSubmatch(full.page(t, "confirm=retry&dead", nil))
-		if order == nil {
-			t.Fatal("got a confirmation without a form")
-		}
-		form := url.Values{"order": {order[1]}}
+		form := full.form(t, "confirm=retry&dead")
 		if body := plain.page(t, "", form); !strings.Contains(body, "read-only") {
 			t.Errorf("without flags: got %s, want an error", body)
 		}
@@ -144,11 +151,7 @@ func TestServeRejectsAFormForAnotherDatabase(t *testing.T) {
 		production := startServe(t, "--dsn", productionDSN, "--allow-actions")
 		staging := startServe(t, "--dsn", stagingDSN, "--allow-actions")
 		stagingReplica := startServe(t, "--dsn", stagingDSN, "--allow-actions")
-		order := regexp.MustCompile(`name="order" value="([^"]*)"`).FindStringSubmatch(staging.page(t, "confirm=discard&dead", nil))
-		if order == nil {
-			t.Fatal("got a confirmation without a form")
-		}
-		form := url.Values{"order": {order[1]}}
+		form := staging.form(t, "confirm=discard&dead")
 
 		if body := production.page(t, "", form); !strings.Contains(body, "another database") {
 			t.Errorf("got a page without the rejection:\n%s", body)
@@ -169,6 +172,7 @@ func TestEveryPageOfServeNamesItsDatabase(t *testing.T) {
 		if err := testsql.Open(t, dsn).Raw(query).Scan(&name).Error; err != nil || name == "" {
 			t.Fatalf("got the name %q, and error %v", name, err)
 		}
+		name = filepath.Base(name) // SQLite resolves symbolic links in the directory.
 		server := startServe(t, "--dsn", dsn, "--allow-actions")
 		pages := []string{server.page(t, "", url.Values{"order": {"damaged"}})}
 		for _, query := range words("", "id=evt_1", "id=unknown", "dead", "pending", "failed", "confirm=discard&dead", "dead&since=malformed") {
@@ -184,14 +188,35 @@ func TestEveryPageOfServeNamesItsDatabase(t *testing.T) {
 }
 
 // With a schema for each tenant, only the search path tells two tables apart.
-func TestServeNamesTheSchemaOfItsSearchPath(t *testing.T) {
+func TestServeNamesTheSchemaOfItsTable(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		testsql.Exec(t, dsn, `CREATE SCHEMA acme;
-			DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = acme', current_database()); END $$`)
-		if body := startServe(t, "--dsn", dsn).page(t, "", nil); !strings.Contains(body, ", schema acme, table idempotency_keys") {
-			t.Errorf("got a page without the schema:\n%s", body)
-		}
-	}, testdb.PostgreSQL)
+	for name, c := range map[string]struct{ searchPath, want string }{
+		"table in a later schema": {searchPath: "acme, public", want: "public.idempotency_keys"},
+		"table not yet migrated":  {searchPath: "acme", want: "acme.idempotency_keys"},
+		"no schema":               {searchPath: "missing", want: "idempotency_keys"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			testdb.Each(t, func(t *testing.T) {
+				dsn := testdb.Of(t).DSN(t)
+				testsql.Exec(t, dsn, `CREATE SCHEMA acme;
+					DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET search_path = `+c.searchPath+`', current_database()); END $$`)
+				if body := startServe(t, "--dsn", dsn).page(t, "", nil); !strings.Contains(body, ", table "+c.want+"<") {
+					t.Errorf("got a page without the table %s:\n%s", c.want, body)
+				}
+			}, testdb.PostgreSQL)
+		})
+	}
+}
+
+func TestServeNamesTheSchemaOfItsTableOnCitus(t *testing.T) {
+	t.Parallel()
+	dsn := testdb.Citus(t).DSN(t)
+	var schema string
+	if err := testsql.Open(t, dsn).Raw("SHOW search_path").Scan(&schema).Error; err != nil {
+		t.Fatal(err)
+	}
+	if body := startServe(t, "--dsn", dsn).page(t, "", nil); !strings.Contains(body, ", table "+schema+".idempotency_keys<") {
+		t.Errorf("got a page without the schema %s:\n%s", schema, body)
+	}
 }
