@@ -2,12 +2,15 @@ package main
 
 import (
 	"bufio"
+	"context"
+	"io"
 	"os"
 	"os/exec"
 	"os/signal"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
@@ -37,7 +40,9 @@ func TestHangup(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			command := exec.CommandContext(t.Context(), c.line[0], c.line[1:]...)
+			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute) // This kills a command that never stops.
+			defer cancel()
+			command := exec.CommandContext(ctx, c.line[0], c.line[1:]...)
 			command.Env = append(os.Environ(), watchedDSNEnv+"="+testdb.Of(t).DSN(t))
 			stdout, err := command.StdoutPipe()
 			if err != nil {
@@ -62,13 +67,13 @@ func TestHangup(t *testing.T) {
 			if err := command.Process.Signal(syscall.SIGHUP); err != nil {
 				t.Fatal(err)
 			}
-			survived := completesSweeps(100)
-			if survived != c.survives {
-				t.Errorf("the command continued: %t, want %t", survived, c.survives)
-			}
-			if survived {
+			if c.survives {
+				if !completesSweeps(100) {
+					t.Error("the command stopped after SIGHUP")
+				}
 				_ = command.Process.Signal(syscall.SIGTERM) // Wait reports if it has ended already.
 			}
+			_, _ = io.Copy(io.Discard, stdout) // Any number of sweeps can precede the signal, and fill the pipe.
 			if err := command.Wait(); err != nil {
 				t.Errorf("got %v, want a clean exit", err)
 			}
