@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"strconv"
 	"testing"
 	"time"
 
@@ -41,6 +42,33 @@ func TestCrashPointsFailsASkipThatLosesTheEvent(t *testing.T) {
 		const want = "acknowledged with ErrSkip but not committed when the connection broke .* SELECT .*wallets"
 		runCrashPoints(t, beforeTheCall).assertFailure(t, want)
 		runCrashPoints(t, inWithBefore).assertFailure(t, want)
+	})
+}
+
+// Only Serve shows CrashPoints that the endpoint has acknowledged the error.
+func TestCrashPointsFindsAPermanentErrorOnlyWithServe(t *testing.T) {
+	t.Parallel()
+	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		if err := readWallet(db); err != nil {
+			return nil, idempotency.Permanent(err)
+		}
+		return creditsInHandler(ctx, db, event)
+	}
+	endpoint := func(db *gorm.DB) http.Handler {
+		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			event, err := strconv.Atoi(r.URL.RawQuery)
+			assertNoError(t, err)
+			if _, err := deliver(r.Context(), db, event); err != nil {
+				webhook.Error(w, r, err)
+			}
+		})
+	}
+	request := func(event int) *http.Request {
+		return httptest.NewRequest(http.MethodPost, fmt.Sprint("/?", event), nil)
+	}
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, deliver).assertPassed(t)
+		runCrashPoints(t, gormtest.Serve(endpoint, request)).assertFailure(t, "acknowledged but not committed")
 	})
 }
 
