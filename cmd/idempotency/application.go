@@ -30,7 +30,7 @@ type application struct {
 	access connect.Access
 
 	// These are set once the command has connected.
-	database  string // This is the result of connect.Describe.
+	database  string // It has no credentials, so a page can show it.
 	table     store.Table
 	admin     store.Admin
 	triage    triage.Triage

@@ -119,7 +119,7 @@ Changing events:
   omit the events that fail after the count. cancel omits those that arrive
   after it and, with --error, those that fail after it.
 
-  If more dead letters or failures match after your answer than were counted,
+  If more dead letters or failures match when you confirm than were counted,
   nothing is changed. cancel stops at the number that you have confirmed.
 
   They work in small transactions. After Ctrl-C or an error, they report what

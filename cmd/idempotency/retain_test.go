@@ -88,7 +88,7 @@ func TestShorteningARetentionNeedsRetainBeforeTheDeploy(t *testing.T) {
 	})
 }
 
-func TestRetainQuestionSaysWhatASweepWillDelete(t *testing.T) {
+func TestRetainQuestionStatesWhatASweepWillDelete(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		runSteps(t, testdb.Of(t).DSN(t), []step{

@@ -77,7 +77,8 @@ SIGTERM. It continues after errors, unless the table is missing or unusable.`,
 				return err
 			}
 			if dryRun {
-				defer printNotes(command, append(notes, a.expiredFailuresNote(command.Context(), "A sweep would delete"))...)
+				notes = append(notes, a.expiredFailuresNote(command.Context(), "A sweep would delete"))
+				defer printNotes(command, notes...)
 				return a.countExpired(command, db)
 			}
 			if !yes {
@@ -333,7 +334,7 @@ func (a *application) heldBackNote(ctx context.Context) string {
 		held, strings.Join(flags.used, " and "))
 }
 
-// expiredFailuresNote says how many unresolved failures a sweep deletes, in a sentence that begins with lead. It returns ""
+// expiredFailuresNote reports how many unresolved failures a sweep deletes, in a sentence that begins with lead. It returns ""
 // if there are none.
 func (a *application) expiredFailuresNote(ctx context.Context, lead string) string {
 	if a.config.Retention == unknownRetention {
@@ -371,7 +372,8 @@ func (a *application) countExpiredFailures(ctx context.Context) (int64, error) {
 			return 0, err
 		}
 		for _, count := range counts {
-			if count.Hour < 0 && retentionOf(count.Source) == retention {
+			precedesCutoff := count.Hour < 0
+			if precedesCutoff && retentionOf(count.Source) == retention {
 				total += count.Count
 			}
 		}

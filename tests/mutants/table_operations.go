@@ -522,12 +522,12 @@ var testToolMutants = []mutant{
 		tests: []string{"TestInboxMigrationLeavesAnApplicationsTableAlone"},
 	},
 	{
-		name:  "late-answer-rolls-back-another-migration",
+		name:  "late-confirmation-rolls-back-another-migration",
 		file:  "cmd/idempotency/migrate.go",
 		old:   "!slices.Equal(current, applied)",
 		new:   "len(current) < 0",
 		pkg:   "cmd/idempotency",
-		tests: []string{"TestLateAnswerDoesNotRollBackAnotherMigration"},
+		tests: []string{"TestLateConfirmationDoesNotRollBackAnotherMigration"},
 	},
 	{
 		name:  "gormtest-opens-the-developers-database",

@@ -268,7 +268,7 @@ var recoveryMutants = []mutant{
 		tests: []string{"TestLargeRetryIsSpreadOut"},
 	},
 	{
-		name:  "answer-covers-more-than-was-counted",
+		name:  "confirmation-covers-more-than-was-counted",
 		file:  "internal/triage/recover.go",
 		old:   "if count > shown {",
 		new:   "if count < 0 {",

@@ -9,7 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
 
-// confirmAfter runs a command line, and answers its question with a yes once meanwhile has returned.
+// confirmAfter runs a command line, and confirms it once meanwhile has returned.
 func (i *incident) confirmAfter(args string, meanwhile func()) (string, error) {
 	return i.runAndReply(args, func() string {
 		meanwhile()
@@ -17,14 +17,14 @@ func (i *incident) confirmAfter(args string, meanwhile func()) (string, error) {
 	})
 }
 
-func requireRejectedAnswer(t *testing.T, out string, err error) {
+func requireRejectedConfirmation(t *testing.T, out string, err error) {
 	t.Helper()
 	if err == nil || !strings.Contains(err.Error(), "nothing was") {
-		t.Fatalf("got error %v, want one that says that nothing was changed\n%s", err, out)
+		t.Fatalf("got error %v, want one that reports that nothing was changed\n%s", err, out)
 	}
 }
 
-func TestLateAnswerDoesNotRollBackAnotherMigration(t *testing.T) {
+func TestLateConfirmationDoesNotRollBackAnotherMigration(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
@@ -35,7 +35,7 @@ func TestLateAnswerDoesNotRollBackAnotherMigration(t *testing.T) {
 			out, err := i.confirmAfter("migrate down --inbox", func() {
 				runSteps(t, dsn, []step{{args: "migrate down --inbox --yes"}})
 			})
-			requireRejectedAnswer(t, out, err)
+			requireRejectedConfirmation(t, out, err)
 			i.count(survivor) // This fails if the table was dropped.
 		}
 
@@ -46,7 +46,7 @@ func TestLateAnswerDoesNotRollBackAnotherMigration(t *testing.T) {
 	})
 }
 
-func TestLateAnswerDoesNotForgetANewKey(t *testing.T) {
+func TestLateConfirmationDoesNotForgetANewKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		i := newIncident(t)
@@ -58,18 +58,18 @@ func TestLateAnswerDoesNotForgetANewKey(t *testing.T) {
 			forget()
 			i.deliver("shop", "good", "evt_1")
 		})
-		requireRejectedAnswer(t, out, err)
+		requireRejectedConfirmation(t, out, err)
 		if got := i.count("idempotency_keys"); got != 1 {
 			t.Fatalf("got %d keys, want the new one", got)
 		}
 
 		out, err = i.confirmAfter("forget shop evt_1", forget)
-		requireRejectedAnswer(t, out, err)
+		requireRejectedConfirmation(t, out, err)
 	})
 }
 
 // A failure is recorded in the background, so it can appear after the count with a time from before it.
-func TestLateAnswerDoesNotDiscardMoreThanWasCounted(t *testing.T) {
+func TestLateConfirmationDoesNotDiscardMoreThanWasCounted(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		i := newIncident(t)
@@ -77,12 +77,12 @@ func TestLateAnswerDoesNotDiscardMoreThanWasCounted(t *testing.T) {
 		out, err := i.confirmAfter("discard --all", func() {
 			i.exec(testsql.InsertFailures(t, testsql.Failure{Source: "shop", EventID: "unseen", Last: time.Now().Add(-time.Hour)}))
 		})
-		requireRejectedAnswer(t, out, err)
+		requireRejectedConfirmation(t, out, err)
 		i.assertState(incidentState{failures: 2})
 	})
 }
 
-func TestLateAnswerDoesNotChangeMoreDeadLettersThanWereCounted(t *testing.T) {
+func TestLateConfirmationDoesNotChangeMoreDeadLettersThanWereCounted(t *testing.T) {
 	t.Parallel()
 	forRetryAndDiscard(t, func(i *incident, command string) {
 		i.deliver("shop", "bug", "counted")
@@ -90,15 +90,15 @@ func TestLateAnswerDoesNotChangeMoreDeadLettersThanWereCounted(t *testing.T) {
 			i.deliver("shop", "bug", "restored")
 			i.backdate("failed_at", "restored")
 		})
-		requireRejectedAnswer(i.t, out, err)
+		requireRejectedConfirmation(i.t, out, err)
 		i.assertState(incidentState{dead: 2})
 	})
 }
 
-func TestLateAnswerDoesNotCancelMessagesThatWereRetriedMeanwhile(t *testing.T) {
+func TestLateConfirmationDoesNotCancelMessagesThatWereRetriedMeanwhile(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		// confirmCancel makes the dead letters fail again between the question and the answer. They are then due first.
+		// confirmCancel makes the dead letters fail again between the question and its confirmation. They are then due first.
 		confirmCancel := func(i *incident, want string) {
 			out, err := i.confirmAfter("cancel --all", func() {
 				i.exec("UPDATE idempotency_keys_inbox SET run_at = " + i.timeLiteral(time.Now().Add(time.Minute)) + " WHERE run_at IS NULL")
