@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.4.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20270104105813-3c4817ad2243
+	github.com/gorm-idempotency/idempotency v0.0.0-20270104105813-a87308d7fcf6
 	gorm.io/gorm v1.26.1
 )
 
