@@ -115,7 +115,7 @@ func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(callbackRoute
 // recognized. Unless the write is rejected, send is called with the connection to use, and with whether that is in a
 // transaction.
 func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPool, inTransaction bool) error) error {
-	db = db.Session(&gorm.Session{NewDB: true, Initialized: true})
+	db = WithOwnConn(db).Session(&gorm.Session{NewDB: true, Initialized: true})
 	db.Statement.ConnPool = gormconn.ConnOf(db)
 	db.Statement.SQL.WriteString(statement)
 	db.Statement.Vars = args
@@ -138,6 +138,7 @@ func needsRouting() bool { return !Idle() || sharedtx.HasOrphans() }
 // beforeAll returns the callback that runs before all others.
 func beforeAll(op operation) func(*gorm.DB) {
 	return func(db *gorm.DB) {
+		restoreOwnConn(db)
 		pinContext(db)
 		bypassStatementCache(db)
 		if db.Error != nil {

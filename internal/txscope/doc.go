@@ -42,6 +42,7 @@
 //
 //   - route.go applies the rules above. Read it first.
 //   - callbacks.go registers the GORM callbacks that call it, and pool.go handles the calls for which GORM has none.
+//   - attach.go moves a statement into its handler's transaction for rule 4, and a reused chain out of it again.
 //   - context.go has the context keys of rule 2. inherited.go and original_context.go implement rule 3.
 //   - database.go tells rule 4 from rule 5, also for handles that share a gorm.Config, and resolver.go for dbresolver.
 //   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.

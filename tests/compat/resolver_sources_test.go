@@ -209,3 +209,70 @@ func TestPreloadFromAResolverSourceJoinsWithAReusedConfig(t *testing.T) {
 		t.Errorf("got %+v, %v; want one order", found, err)
 	}
 }
+
+// A handler reads from the primary. The chain's next statement is outside a handler, so dbresolver decides again.
+func TestKeptChainReturnsToTheReplica(t *testing.T) {
+	t.Parallel()
+	eachPluginOrder(t, func(t *testing.T, db *gorm.DB) {
+		requireNoError(t, addOrder(db))
+		for _, c := range []struct {
+			chain       *gorm.DB
+			wantOutside int64
+		}{
+			{db.Table("orders"), 0},
+			{db.Table("orders").Clauses(dbresolver.Read), 0},
+			{db.Table("orders").Clauses(dbresolver.Write), 1},
+		} {
+			for range 2 {
+				_, err := idempotency.Do(db, "s", rand.Text(), nil, func(*gorm.DB) error {
+					assertVisibleOrders(t, c.chain, 1)
+					return nil
+				})
+				requireNoError(t, err)
+				assertVisibleOrders(t, c.chain, c.wantOutside)
+			}
+		}
+	})
+}
+
+// If dbresolver was registered first, its source is the bare pool, whose transactions would not join.
+func TestTransactionsOfABatchJoinWithReplicas(t *testing.T) {
+	t.Parallel()
+	eachPluginOrder(t, func(t *testing.T, db *gorm.DB) {
+		requireNoError(t, addOrder(db))
+		errRollback := errors.New("rollback")
+		_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+			requireNoError(t, db.FindInBatches(&[]order{}, 10, func(batch *gorm.DB, _ int) error {
+				begun := batch.Begin()
+				return errors.Join(addOrder(begun), begun.Commit().Error, batch.Transaction(addOrder),
+					batch.CreateInBatches([]order{{Event: "a"}, {Event: "b"}}, 1).Error)
+			}).Error)
+			assertVisibleOrders(t, tx, 5)
+			return errRollback
+		})
+		if !errors.Is(err, errRollback) {
+			t.Errorf("got error %v, want %v", err, errRollback)
+		}
+		assertVisibleOrders(t, db.Clauses(dbresolver.Write), 1)
+	})
+}
+
+// eachPluginOrder runs a test with dbresolver before and after the plugin, with and without PrepareStmt. The replica stays empty.
+func eachPluginOrder(t *testing.T, test func(t *testing.T, db *gorm.DB)) {
+	t.Helper()
+	testdb.Each(t, func(t *testing.T) {
+		for _, first := range []string{"idempotency", "dbresolver"} {
+			for _, prepared := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s first, PrepareStmt %t", first, prepared), func(t *testing.T) {
+					t.Parallel()
+					resolver := dbresolver.Register(dbresolver.Config{Replicas: separatePool(t, testdb.Of(t).DSN(t))})
+					plugins := []gorm.Plugin{idempotency.New(idempotency.Config{}), resolver}
+					if first == "dbresolver" {
+						slices.Reverse(plugins)
+					}
+					test(t, openWithPlugins(t, testdb.Of(t).DSN(t), &gorm.Config{PrepareStmt: prepared}, plugins...))
+				})
+			}
+		}
+	})
+}

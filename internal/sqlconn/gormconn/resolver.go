@@ -17,11 +17,14 @@ func HasResolver(db *gorm.DB) bool { return resolverOf(db) != nil }
 // resolverOf returns the callback with which dbresolver chooses the pool of a query, or nil.
 func resolverOf(db *gorm.DB) func(*gorm.DB) { return db.Callback().Query().Get(resolverName) }
 
-// ResolveSource marks db's statement as a write, and returns the pool that dbresolver then chooses for it. It returns nil
-// if the statement's table has no resolver. It requires HasResolver.
+// ResolveSource returns the pool that dbresolver would choose for db's statement if it were a write. It returns nil if the
+// statement's table has no resolver. It requires HasResolver.
 func ResolveSource(db *gorm.DB) gorm.ConnPool {
-	db.Statement.Settings.Delete(resolverName + ":read")
-	db.Statement.Settings.Store(resolverName+":write", struct{}{})
+	// This setting takes precedence over that of the Read clause. It must not stay in a chain that the application keeps.
+	const writeSetting = resolverName + ":write"
+	if _, wasSet := db.Statement.Settings.LoadOrStore(writeSetting, struct{}{}); !wasSet {
+		defer db.Statement.Settings.Delete(writeSetting)
+	}
 	original := db.Statement.ConnPool
 	db.Statement.ConnPool = nil // dbresolver keeps this if the table has no resolver.
 	resolverOf(db)(db)
