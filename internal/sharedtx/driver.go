@@ -59,6 +59,17 @@ func subtxOfTx(tx *sql.Tx) *Subtx {
 	return probe.subtx
 }
 
+// HasEnded reports whether handle is a transaction on a [Subtx.DB] that was committed or rolled back. [SubtxOf] returns the
+// subtransaction of its pool then.
+func HasEnded(handle gorm.ConnPool) bool {
+	tx, isTx := handle.(*sql.Tx)
+	if !isTx || subtxOfPool(gormconn.PoolOfTx(tx)) == nil {
+		return false
+	}
+	_, err := tx.ExecContext(context.Background(), "", &subtxProbe{})
+	return errors.Is(err, sql.ErrTxDone)
+}
+
 // subtxProbe is a special argument for ExecContext. Instead of sending a statement, the driver stores the connection's
 // open transaction in it.
 type subtxProbe struct{ subtx *Subtx }

@@ -2,6 +2,7 @@ package sharedtx
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"time"
 )
@@ -153,11 +154,18 @@ func (s *Subtx) rolledBackHandler() Supervisor {
 	return nil
 }
 
-// rejectIfLate returns an error if the handler of s was rolled back. The enclosing transaction continues, and would
-// commit the write without the handler's key.
+// rejectIfLate returns an error if s, or a transaction or handler that it belongs to, was rolled back. The enclosing
+// transaction continues, and would commit the write without the rest of that work.
 func (s *Subtx) rejectIfLate(query string) error {
 	if handler := s.rolledBackHandler(); handler != nil {
 		return handler.RejectLateWrite(query)
+	}
+	// database/sql still passes statements on for a moment after a transaction's context has ended. It also knows nothing of
+	// the other handles that lead into that transaction.
+	for sub := s; sub != nil; sub = sub.parent {
+		if sub.isApplicationTransaction() && sub.rolledBack.Load() {
+			return sql.ErrTxDone
+		}
 	}
 	return nil
 }

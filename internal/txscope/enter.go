@@ -3,6 +3,7 @@ package txscope
 import (
 	"database/sql"
 	"errors"
+	"fmt"
 
 	"gorm.io/gorm"
 
@@ -84,6 +85,9 @@ func (s *Scope) Enter(db *gorm.DB) error {
 		s.callerTx = running.acquireTx(s.Conn, s.Pool, s.Dialect)
 		return s.join(db, s.callerTx.Root())
 	case inSubtx:
+		if sharedtx.HasEnded(s.Conn) { // The call would join the enclosing handler instead.
+			return fmt.Errorf("idempotency: begin: %w", sql.ErrTxDone)
+		}
 		return s.join(db, place.subtx)
 	default: // foreign
 		return &ForeignCallError{Handler: place.handler}

@@ -1,0 +1,123 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"sync/atomic"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// unnoticedContext ends without closing its Done channel. It prolongs the moment in which a transaction's context has ended,
+// but the goroutine of database/sql that rolls the transaction back has not run yet.
+type unnoticedContext struct {
+	context.Context
+
+	cancelled atomic.Bool
+}
+
+func (c *unnoticedContext) Err() error {
+	if c.cancelled.Load() {
+		return context.Canceled
+	}
+	return nil
+}
+
+func withUnnoticedCancel(parent context.Context) (context.Context, context.CancelFunc) {
+	ctx := &unnoticedContext{Context: parent}
+	return ctx, func() { ctx.cancelled.Store(true) }
+}
+
+// Each step cancels a store's transaction, and then writes in it with a context that has not ended. The handler treats the
+// step as optional.
+func TestCancelledTransactionOfAStoreAdmitsNoWrite(t *testing.T) {
+	t.Parallel()
+	steps := map[string]func(tx *gorm.DB, cancel func()) error{
+		"statement": func(tx *gorm.DB, cancel func()) error {
+			cancel()
+			return writeOrder(tx)
+		},
+		"nested transaction": func(tx *gorm.DB, cancel func()) error {
+			cancel()
+			return tx.Transaction(writeOrder)
+		},
+		"Tx": func(tx *gorm.DB, cancel func()) error {
+			raw, err := idempotency.Tx(tx)
+			assertNoError(t, err)
+			cancel()
+			_, err = raw.ExecContext(t.Context(), "INSERT INTO orders (event) VALUES ('e')")
+			return err
+		},
+		"call": func(tx *gorm.DB, cancel func()) error {
+			cancel()
+			return viaDo(tx, "inner", writeOrder)
+		},
+		"during a call": func(tx *gorm.DB, cancel func()) error {
+			return viaDo(tx, "inner", func(inner *gorm.DB) error {
+				cancel()
+				return writeOrder(inner)
+			})
+		},
+		"during a careless call": func(tx *gorm.DB, cancel func()) error {
+			return viaDo(tx, "inner", func(inner *gorm.DB) error {
+				cancel()
+				_ = writeOrder(inner)
+				return nil
+			})
+		},
+	}
+	cancellations := map[string]func(context.Context) (context.Context, context.CancelFunc){
+		"cancelled": context.WithCancel,
+		"unnoticed": withUnnoticedCancel,
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for stepName, step := range steps {
+			t.Run(stepName, func(t *testing.T) {
+				t.Parallel()
+				db := openDB(t, dbOptions{})
+				for name, withCancel := range cancellations {
+					requireNoError(t, viaDo(db, name, func(handlerTx *gorm.DB) error {
+						ctx, cancel := withCancel(handlerTx.Statement.Context)
+						defer cancel()
+						err := db.WithContext(ctx).Transaction(func(tx *gorm.DB) error {
+							assertNoError(t, writeOrder(tx))
+							stepErr := step(tx.WithContext(context.Background()), cancel)
+							if stepErr == nil {
+								t.Errorf("%s: the step has succeeded", name)
+							}
+							return stepErr
+						})
+						if err == nil {
+							t.Errorf("%s: the store's transaction has succeeded", name)
+						}
+						return insertOrder(handlerTx, name)
+					}))
+					assertOrderCount(t, db, name, 1)
+					assertOrderCount(t, db, "e", 0)
+					assertNoKey(t, db, "s", "inner")
+				}
+			})
+		}
+	})
+}
+
+func TestCallOnAnEndedTransactionOfAStoreFails(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for name, end := range map[string]func(*gorm.DB) *gorm.DB{"committed": (*gorm.DB).Commit, "rolled back": (*gorm.DB).Rollback} {
+			requireNoError(t, viaDo(db, name, func(handlerTx *gorm.DB) error {
+				tx := globalHandle(db, handlerTx).Begin()
+				assertNoError(t, errors.Join(tx.Error, end(tx).Error))
+				assertError(t, viaDo(tx, "inner", mustNotRun(t)), sql.ErrTxDone)
+				return nil
+			}))
+			assertNoKey(t, db, "s", "inner")
+		}
+	})
+}
