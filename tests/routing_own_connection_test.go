@@ -1,0 +1,117 @@
+package tests
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// In these tests a request has one connection, as for a tenant or a session lock. The call and the stores share its handle.
+
+// deliverOnConnection delivers the event "e" on one connection, and passes that connection's handle to the handler too.
+func deliverOnConnection(db *gorm.DB, handler func(conn, tx *gorm.DB) error) error {
+	return db.Connection(func(conn *gorm.DB) error {
+		conn = conn.Session(&gorm.Session{NewDB: true})
+		return viaDo(conn, "e", func(tx *gorm.DB) error { return handler(conn.WithContext(tx.Statement.Context), tx) })
+	})
+}
+
+func TestTransactionOnTheDeliverysConnectionIsRejectedWithItsCause(t *testing.T) {
+	t.Parallel()
+	// wantKeys is what the rejection warns of. MySQL commits at a second BEGIN.
+	cases := map[string]struct {
+		store    func(conn *gorm.DB) error
+		wantKeys perDatabase[int]
+	}{
+		"Transaction": {
+			store:    writeInTransaction,
+			wantKeys: perDatabase[int]{postgres: 0, mysql: 1},
+		},
+		"CreateInBatches": {
+			store:    func(conn *gorm.DB) error { return chainWrites["CreateInBatches"](conn, "e") },
+			wantKeys: perDatabase[int]{postgres: 0, mysql: 1},
+		},
+		"a careless Begin": {
+			store: func(conn *gorm.DB) error {
+				tx := conn.Begin()
+				_ = writeOrder(tx)
+				tx.Commit()
+				return nil
+			},
+			wantKeys: perDatabase[int]{postgres: 1, mysql: 1},
+		},
+		"in an inner call": {
+			store: func(conn *gorm.DB) error {
+				return viaDo(conn, "inner", func(tx *gorm.DB) error { return writeInTransaction(conn.WithContext(tx.Statement.Context)) })
+			},
+			wantKeys: perDatabase[int]{postgres: 0, mysql: 2},
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		for name, c := range cases {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db := openDB(t, dbOptions{})
+				err := deliverOnConnection(db, func(conn, _ *gorm.DB) error { return c.store(conn) })
+				var rejection *idempotency.RefusedError
+				if !errors.As(err, &rejection) {
+					t.Fatalf("got error %v, want a RefusedError", err)
+				}
+				for _, want := range []string{"the delivery's own connection", "gormDB.WithContext(tx.Statement.Context)", "writes may be missing"} {
+					if !strings.Contains(rejection.Reason, want) {
+						t.Errorf("got the reason %q, want it to contain %q", rejection.Reason, want)
+					}
+				}
+				assertOrderCount(t, db, "e", 0)
+				assertKeyCount(t, db, "s", c.wantKeys.of(t))
+			})
+		}
+	}, testdb.Server)
+}
+
+func TestSQLiteRejectsATransactionOnTheDeliverysConnection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireRolledBack(t, db, deliverOnConnection(db, func(conn, _ *gorm.DB) error { return writeInTransaction(conn) }))
+	}, testdb.SQLite)
+}
+
+// The reference states this limit: a transaction without a write passes no guard.
+func TestReadingTransactionOnTheDeliverysConnectionCommitsTheKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		err := deliverOnConnection(db, func(conn, _ *gorm.DB) error {
+			assertNoError(t, conn.Transaction(func(tx *gorm.DB) error { return countOn(tx.Table("orders")) }))
+			return errRollback
+		})
+		requireError(t, err, errRollback)
+		assertKeyCount(t, db, "s", 1)
+	}, testdb.Server)
+}
+
+func TestRemedyForATransactionOnTheDeliverysConnection(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		err := deliverOnConnection(db, func(conn, tx *gorm.DB) error {
+			store := db.WithContext(tx.Statement.Context)
+			if got, want := sessionID(t, store), sessionID(t, conn); got != want {
+				t.Errorf("got session %d, want the request's, %d", got, want)
+			}
+			begun := store.Begin()
+			assertNoError(t, errors.Join(writeOrder(begun), begun.Commit().Error))
+			assertNoError(t, errors.Join(writeInTransaction(store), writeOrder(conn)))
+			assertOrderCount(t, tx, "e", 3)
+			return errRollback
+		})
+		requireError(t, err, errRollback)
+		requireRolledBack(t, db, err)
+	})
+}
