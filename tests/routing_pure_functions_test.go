@@ -1,6 +1,7 @@
 package tests
 
 import (
+	"errors"
 	"testing"
 
 	"gorm.io/gorm"
@@ -28,4 +29,36 @@ func TestReadsWithFunctionsDoNotCountAsWrites(t *testing.T) {
 		requireNoError(t, err)
 		assertOrderCount(t, db, "e", 1)
 	}, testdb.GoroutineFallback)
+}
+
+// These functions report on the connection's previous statement, so no savepoint may come between the two.
+func TestFunctionsSeeAStoresPreviousStatement(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		mustExec(t, db, "INSERT INTO orders (id, event) VALUES (1, 'a'), (2, 'a'), (3, 'a')")
+		check := func(conn *gorm.DB) error {
+			conn = conn.Session(&gorm.Session{NewDB: true})
+			for _, c := range []struct {
+				statement string
+				query     string
+				want      int
+			}{
+				{"UPDATE orders SET event = concat(event, 'a') WHERE id < 3", "SELECT ROW_COUNT()", 2},
+				{"SELECT SQL_CALC_FOUND_ROWS id FROM orders LIMIT 1", "SELECT FOUND_ROWS()", 3},
+				{"UPDATE orders SET id = LAST_INSERT_ID(id) WHERE id = 3", "SELECT LAST_INSERT_ID()", 3},
+			} {
+				mustExec(t, conn, c.statement)
+				if got := queryValue[int](t, conn, c.query); got != c.want {
+					t.Errorf("%s: got %d, want %d", c.query, got, c.want)
+				}
+			}
+			return nil
+		}
+		requireNoError(t, db.Connection(check))
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			store := db.WithContext(tx.Statement.Context)
+			return errors.Join(check(tx), store.Transaction(check), store.Connection(check))
+		}))
+	}, testdb.MySQL, testdb.GoroutineFallback)
 }

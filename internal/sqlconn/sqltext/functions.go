@@ -139,7 +139,7 @@ log2
 json json_group_array json_group_object json_patch json_tree jsonb jsonb_extract`
 
 const mysqlFunctionNames = `
-bin_to_uuid convert database if ifnull isnull uuid uuid_to_bin
+bin_to_uuid convert database if ifnull isnull row_count uuid uuid_to_bin
 
 against char conv crc32 elt field find_in_set from_base64 hex instr lcase locate match mid quote reverse sha1 sha2 space strcmp
 substring_index to_base64 ucase unhex
