@@ -20,9 +20,9 @@ const BeginRemedy = "use Transaction instead of Begin and Commit, or give that c
 
 const reasonFailedBegin = "its handle comes from a Begin that failed, because the handler's tx is already a transaction; " + BeginRemedy
 
-// CheckFailedBegin returns the error of db. If db is the result of a failed Begin in a handler's transaction, it also makes the
-// delivery fail, and adds that rejection to the error. It must be called before any model's hook.
-func CheckFailedBegin(db *gorm.DB, operation string) error {
+// AbortAfterFailedBegin makes the delivery fail if db is the result of a failed Begin in a handler's transaction, and rolls that
+// transaction back if db could commit it. It returns the error of db, with any such rejection. It must be called before any model's hook.
+func AbortAfterFailedBegin(db *gorm.DB, operation string) error {
 	conn := gormconn.ConnOf(db)
 	if !hasInvalidTransactionError(db) || !gormconn.InTransaction(conn) {
 		return db.Error

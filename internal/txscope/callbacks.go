@@ -142,7 +142,7 @@ func beforeAll(op operation) func(*gorm.DB) {
 		pinContext(db)
 		bypassStatementCache(db)
 		if db.Error != nil {
-			db.Error = CheckFailedBegin(db, string(op))
+			db.Error = AbortAfterFailedBegin(db, string(op))
 		}
 	}
 }
