@@ -5,7 +5,7 @@ updates:
   # must be enabled in the repository's settings. Before you merge one, tidy every module, and check that no go
   # directive has changed and that modernc.org/libc has exactly the version that modernc.org/sqlite requires.
   - package-ecosystem: gomod
-    directories: ["/", "/contrib/*", "/bench", "/examples", "/tests/compat", "/tests/stores", "/tests/system"]
+    directories: ["/", "/contrib/*", "/bench", "/examples", "/tests/compat", "/tests/gen", "/tests/stores", "/tests/system"]
     schedule:
       interval: weekly
     open-pull-requests-limit: 0 # The limit does not apply to security updates.

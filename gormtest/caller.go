@@ -6,7 +6,10 @@ import (
 	"runtime"
 	"runtime/pprof"
 	"slices"
+	"strconv"
 	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 )
 
 // infrastructurePackages, and their subpackages, may be on the stack between the user's code and a request that it
@@ -48,19 +51,28 @@ func isInfrastructure(function string) bool {
 func userCaller() string {
 	pcs := make([]uintptr, 96)
 	frames := runtime.CallersFrames(pcs[:runtime.Callers(2, pcs)])
-	for {
-		frame, more := frames.Next()
-		if frame.File != "" && isUserFrame(frame.Function, frame.File) {
+	var stack []runtime.Frame
+	for more := true; more; {
+		var frame runtime.Frame
+		frame, more = frames.Next()
+		stack = append(stack, frame)
+	}
+	return userPosition(stack)
+}
+
+// userPosition is userCaller for the frames of any stack, innermost first.
+func userPosition(stack []runtime.Frame) string {
+	var gen gormconn.GenFilter
+	for _, frame := range stack {
+		if frame.File != "" && !gen.Matches(frame) && isUserFrame(frame.Function, frame.File) {
 			return fmt.Sprintf("%s:%d", frame.File, frame.Line)
 		}
-		if !more {
-			return ""
-		}
 	}
+	return ""
 }
 
 // profileFramePattern matches a frame in a goroutine profile: an address, a function with an offset, and file:line.
-var profileFramePattern = regexp.MustCompile(`(?m)^#\s+0x[0-9a-f]+\s+(\S+)\+0x[0-9a-f]+\s+(.+:\d+)$`)
+var profileFramePattern = regexp.MustCompile(`(?m)^#\s+0x[0-9a-f]+\s+(\S+)\+0x[0-9a-f]+\s+(.+):(\d+)$`)
 
 // goroutinePositions returns the innermost position in the user's code of each goroutine with a pprof label, without
 // duplicates. A goroutine inherits the labels of the one that starts it. Goroutines without such a position are
@@ -85,13 +97,13 @@ func positionsWhere(matches func(goroutine string) bool) []string {
 		if !matches(goroutine) {
 			continue
 		}
+		var stack []runtime.Frame
 		for _, match := range profileFramePattern.FindAllStringSubmatch(goroutine, -1) {
-			function := match[1]
-			position := match[2]
-			if isUserFrame(function, position) {
-				positions = append(positions, position)
-				break
-			}
+			line, _ := strconv.Atoi(match[3]) // The pattern matches only digits.
+			stack = append(stack, runtime.Frame{Function: match[1], File: match[2], Line: line})
+		}
+		if position := userPosition(stack); position != "" {
+			positions = append(positions, position)
 		}
 	}
 	slices.Sort(positions)

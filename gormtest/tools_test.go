@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -294,6 +295,29 @@ func TestInlinedLibraryCodeIsNotAUserFrame(t *testing.T) {
 	for file, want := range map[string]bool{moduleDir + "gormtest/record.go": false, "/shop/pay.go": true} {
 		if got := isUserFrame("example.org/shop.Pay.(*Recorder).Transport.func1", file); got != want {
 			t.Errorf("isUserFrame in %s: got %t, want %t", file, got, want)
+		}
+	}
+}
+
+// The module tests/gen has real queries. But they are inside this module's directory, whose frames are never the user's.
+func TestUserPositionSkipsOnlyTheQueriesOfGen(t *testing.T) {
+	t.Parallel()
+	create := runtime.Frame{Function: "gorm.io/gorm.(*DB).Create", File: "/mod/gorm/finisher_api.go", Line: 1}
+	gen := runtime.Frame{Function: "gorm.io/gen.(*DO).Create", File: "/mod/gen/do.go", Line: 2}
+	query := runtime.Frame{Function: "example.org/shop/query.noteDo.Create", File: "/shop/query/notes.gen.go", Line: 3}
+	otherGenerator := runtime.Frame{Function: "example.org/shop/store.Add", File: "/shop/store/store.gen.go", Line: 4}
+	handler := runtime.Frame{Function: "example.org/shop.Pay", File: "/shop/pay.go", Line: 5}
+	for _, c := range []struct {
+		stack []runtime.Frame
+		want  string
+	}{
+		{[]runtime.Frame{create, gen, handler}, "/shop/pay.go:5"},
+		{[]runtime.Frame{create, gen, query, query, handler}, "/shop/pay.go:5"},
+		{[]runtime.Frame{create, gen, query, otherGenerator, handler}, "/shop/store/store.gen.go:4"},
+		{[]runtime.Frame{create, otherGenerator, handler}, "/shop/store/store.gen.go:4"},
+	} {
+		if got := userPosition(c.stack); got != c.want {
+			t.Errorf("got %s, want %s for %v", got, c.want, c.stack)
 		}
 	}
 }

@@ -34,8 +34,8 @@ func Callers() []uintptr {
 
 // Line returns the innermost position on a stack that is outside GORM and this library, as "file:line", or "".
 func Line(callers []uintptr) string {
-	for frame := range framesOf(callers) {
-		if !isLibraryFrame(frame) {
+	for frame, isLibrary := range framesOf(callers) {
+		if !isLibrary {
 			return position(frame)
 		}
 	}
@@ -49,12 +49,12 @@ var gormEntryPoints = []string{"gorm.io/gorm.(*processor).Execute", "gorm.io/gor
 // there is one, so plugins that wrap its callbacks or its pool do not change them.
 func CallLines(callers []uintptr) (lines []string) {
 	passedGORM := false
-	for frame := range framesOf(callers) {
+	for frame, isLibrary := range framesOf(callers) {
 		switch {
 		case !passedGORM && slices.Contains(gormEntryPoints, frame.Function):
 			passedGORM = true
 			lines = nil
-		case !isLibraryFrame(frame):
+		case !isLibrary:
 			lines = append(lines, position(frame))
 		}
 	}
@@ -77,7 +77,7 @@ func PanicStack() string {
 	var application, origin []string
 	atOrigin := false
 	goSources := "" // It stays empty in a build with -trimpath.
-	for frame := range framesOf(pcs[:runtime.Callers(2, pcs)]) {
+	for frame, isLibrary := range framesOf(pcs[:runtime.Callers(2, pcs)]) {
 		text := frame.Function + "\n\t" + position(frame)
 		isStandard := goSources != "" && strings.HasPrefix(frame.File, goSources)
 		switch {
@@ -86,7 +86,7 @@ func PanicStack() string {
 			origin = nil
 			goSources = strings.TrimSuffix(frame.File, "runtime/panic.go")
 		case strings.HasPrefix(frame.Function, "runtime."):
-		case !isStandard && !isLibraryFrame(frame) && !strings.HasPrefix(frame.Function, webhookPrefix):
+		case !isStandard && !isLibrary && !strings.HasPrefix(frame.Function, webhookPrefix):
 			atOrigin = false
 			application = append(application, text)
 		case atOrigin:
@@ -99,18 +99,47 @@ func PanicStack() string {
 	return strings.Join(append(application, origin...), "\n")
 }
 
-// framesOf iterates over the frames of a stack that have a source position, innermost first.
-func framesOf(callers []uintptr) iter.Seq[runtime.Frame] {
-	return func(yield func(runtime.Frame) bool) {
+// framesOf iterates over the frames of a stack that have a source position, innermost first. With each, it reports whether the
+// frame belongs to a library instead of the application.
+func framesOf(callers []uintptr) iter.Seq2[runtime.Frame, bool] {
+	return func(yield func(runtime.Frame, bool) bool) {
 		frames := runtime.CallersFrames(callers)
+		var gen GenFilter
 		for more := true; more; {
 			var frame runtime.Frame
 			frame, more = frames.Next()
-			if frame.File != "" && !yield(frame) {
+			if frame.File == "" {
+				continue
+			}
+			isLibrary := gen.Matches(frame) || isLibraryFrame(frame)
+			if !yield(frame, isLibrary) {
 				return
 			}
 		}
 	}
+}
+
+// GenFilter recognizes the frames of gorm.io/gen, and of the generated methods through which the application has called it. Other
+// generators use the same suffix for their files, so a generated frame counts only if it leads to gorm.io/gen within its own file.
+//
+// The zero value is ready for one stack.
+type GenFilter struct {
+	// calleeIsGen reports that the previous frame was in gorm.io/gen itself.
+	calleeIsGen bool
+	// calleeFile is the file of the previous frame, if that was a generated method.
+	calleeFile string
+}
+
+// Matches must be called with each frame of the stack, innermost first.
+func (f *GenFilter) Matches(frame runtime.Frame) bool {
+	isGen := strings.HasPrefix(frame.Function, "gorm.io/gen.")
+	leadsToGen := f.calleeIsGen || frame.File == f.calleeFile
+	isGenerated := leadsToGen && strings.HasSuffix(frame.File, ".gen.go")
+	*f = GenFilter{calleeIsGen: isGen}
+	if isGenerated {
+		f.calleeFile = frame.File
+	}
+	return isGen || isGenerated
 }
 
 func position(frame runtime.Frame) string { return fmt.Sprintf("%s:%d", frame.File, frame.Line) }
