@@ -2,6 +2,7 @@ package tests
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"testing"
@@ -319,4 +320,19 @@ func TestLastCallbackWritesInTheHandlersTransaction(t *testing.T) {
 		requireError(t, err, errRollback)
 		assertOrderCount(t, db, "e", 0)
 	})
+}
+
+// The reference states this limit.
+func TestChainOnATransactionFailsAfterAnInnerCallHasUsedIt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		err := db.Transaction(func(tx *gorm.DB) error {
+			chain := tx.Table("orders")
+			requireNoError(t, viaDo(tx, "e", func(*gorm.DB) error { return countOn(chain) }))
+			return writeOrder(chain)
+		})
+		requireError(t, err, sql.ErrTxDone)
+		requireRolledBack(t, db, err)
+	}, testdb.GoroutineFallback)
 }
