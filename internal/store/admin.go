@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -135,13 +136,14 @@ type markedError struct {
 func (e markedError) Unwrap() []error { return []error{e.error, e.sentinel} }
 
 // RunAdminTx calls fn in a new transaction on db, which it then rolls back.
-func RunAdminTx(ctx context.Context, db *gorm.DB, opts *sql.TxOptions, fn func(tx gorm.ConnPool) error) error {
+func RunAdminTx(ctx context.Context, db *gorm.DB, opts *sql.TxOptions, fn func(tx gorm.ConnPool) error) (err error) {
 	session := db.Session(&gorm.Session{NewDB: true, Context: ctx})
 	tx := session.Begin(opts)
 	if tx.Error != nil {
 		return tx.Error
 	}
-	defer tx.Rollback()
+	rollback := func() error { return tx.Rollback().Error }
+	defer func() { err = cmp.Or(AwaitRollback(ctx, rollback), err) }()
 	return fn(tx.Statement.ConnPool)
 }
 

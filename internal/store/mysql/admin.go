@@ -198,7 +198,7 @@ func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (rep
 		return err
 	})
 	if err == nil {
-		a.CheckOptionalTables(ctx, Catalog(a.table), report)
+		err = a.CheckOptionalTables(ctx, Catalog(a.table), report)
 	}
 	return report, err
 }

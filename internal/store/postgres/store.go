@@ -8,6 +8,7 @@
 package postgres
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"sync/atomic"
@@ -60,19 +61,26 @@ func (s *Store) Joined(params store.JoinedParams) store.Beginner {
 }
 
 // RunInTx implements store.Store.
-func (s *Store) RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) error {
+func (s *Store) RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Access, fn func(gorm.ConnPool) error) (err error) {
 	tx, err := gormconn.BeginTx(ctx, pool, access.TxOptions())
 	if err != nil {
 		return err
 	}
-	defer func() { _ = gormconn.Rollback(tx) }()
+	end := gormconn.AwaitRollback
+	defer func() { err = cmp.Or(end(ctx, tx), err) }()
 	if err := fn(tx); err != nil {
 		discardIfReadOnly(pool, tx, err)
 		return err
 	}
-	if access == store.ReadOnly {
-		return nil
+	if access == store.ReadWrite {
+		end = s.commit
 	}
+	return nil
+}
+
+// commit ends a transaction of RunInTx, even if it fails. The driver observes the context with which the transaction began.
+func (s *Store) commit(_ context.Context, tx gorm.ConnPool) error {
+	defer func() { _ = gormconn.Rollback(tx) }() // A type other than *sql.Tx may stay open after a failed Commit.
 	return s.CommitError(gormconn.Commit(tx))
 }
 

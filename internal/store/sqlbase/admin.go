@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"encoding/hex"
+	"errors"
 	"maps"
 	"slices"
 	"time"
@@ -262,9 +263,14 @@ func (a Admin) HealthChecks(conn gorm.ConnPool, indexes []store.Index, retention
 	return []store.HealthCheck{checkSchema, checkIndexes, checkOverdue}
 }
 
-// CheckOptionalTables runs store.Catalog.CheckOptionalTables with time limits.
-func (a Admin) CheckOptionalTables(ctx context.Context, catalog store.Catalog, report *store.HealthReport) {
-	_, _ = ReadBounded(ctx, a, func(r Reader) (any, error) { return nil, catalog.CheckOptionalTables(r.readCatalog, report) })
+// CheckOptionalTables runs store.Catalog.CheckOptionalTables with time limits. A problem with those tables must not hide
+// the report about the keys, so the only error is store.ErrNoResponse.
+func (a Admin) CheckOptionalTables(ctx context.Context, catalog store.Catalog, report *store.HealthReport) error {
+	_, err := ReadBounded(ctx, a, func(r Reader) (any, error) { return nil, catalog.CheckOptionalTables(r.readCatalog, report) })
+	if errors.Is(err, store.ErrNoResponse) {
+		return err
+	}
+	return nil
 }
 
 func (r Reader) readCatalog(query string) ([]string, error) {

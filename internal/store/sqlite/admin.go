@@ -165,7 +165,7 @@ func (a admin) Health(ctx context.Context, retention store.RetentionPolicy) (*st
 	checks := append(a.HealthChecks(a.DB.Statement.ConnPool, KeyIndexes(a.table), retention), a.estimateKeys, a.estimateSize)
 	report, err := store.RunHealthChecks(ctx, checks...)
 	if err == nil {
-		a.CheckOptionalTables(ctx, Catalog(a.table), report)
+		err = a.CheckOptionalTables(ctx, Catalog(a.table), report)
 	}
 	return report, err
 }
