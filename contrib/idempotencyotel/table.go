@@ -22,7 +22,8 @@ import (
 //
 // Collecting metrics starts an inspection about once a minute, and otherwise reuses the latest report. A collection
 // waits for at most two seconds, and then reports the previous result. If an inspection fails, the gauges are absent
-// and the error is passed to otel.Handle. Other metrics are still exported.
+// and the error is passed to otel.Handle. Other metrics are still exported. If only some gauges are absent, the reason is
+// passed to otel.Handle whenever it changes.
 //
 // Call unregister before closing the database. It cancels a running inspection and waits for it to end. Calling it again
 // has no effect.
@@ -50,9 +51,15 @@ func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err err
 		return nil, fmt.Errorf("idempotencyotel: create the gauges of the oldest keys: %w", err)
 	}
 
+	var problems problemLog
 	reports := newReportCache(func(ctx context.Context) (*doctor.Report, error) {
 		// The goroutine must not join a handler that happens to collect metrics.
-		return doctor.Inspect(idempotency.WithoutScope(ctx), db)
+		report, err := doctor.Inspect(idempotency.WithoutScope(ctx), db)
+		if err != nil {
+			return nil, err
+		}
+		problems.update(report)
+		return report, nil
 	})
 	// The callback returns no error, because the SDK would then export no metrics at all.
 	collect := func(ctx context.Context, observer metric.Observer) error {
