@@ -31,7 +31,7 @@ func Lookup(ctx context.Context, db *gorm.DB, source, id string) (*IdempotencyKe
 		return nil, err
 	}
 	var found *store.Record
-	err = txRunner(db, keys)(ctx, store.ReadOnly, func(e store.Executor) (err error) {
+	err = txRunner(db, keys)(ctx, store.ReadOnly, func(ctx context.Context, e store.Executor) (err error) {
 		found, err = keys.Get(ctx, e, key)
 		return err
 	})
@@ -89,7 +89,7 @@ func Forget(ctx context.Context, db *gorm.DB, source, id string) error {
 	if standalone {
 		return store.WithContextError(ctx, keys.Delete(ctx, txRunner(db, keys), key))
 	}
-	err = txRunner(db, keys)(ctx, store.ReadWrite, func(e store.Executor) error {
+	err = txRunner(db, keys)(ctx, store.ReadWrite, func(ctx context.Context, e store.Executor) error {
 		return keys.DeleteJoined(ctx, e, store.DeleteParams{Key: key, ClaimedInProcess: txscope.InFlight(p.scopeKey(key))})
 	})
 	return store.WithContextError(ctx, err)
@@ -109,7 +109,7 @@ func CheckSchema(ctx context.Context, db *gorm.DB) error {
 	if err != nil {
 		return err
 	}
-	err = txRunner(db, keys)(ctx, store.ReadOnly, func(e store.Executor) error {
+	err = txRunner(db, keys)(ctx, store.ReadOnly, func(ctx context.Context, e store.Executor) error {
 		if err := keys.CheckSchema(ctx, e); err != nil {
 			return fmt.Errorf("idempotency: check the schema: %w", err)
 		}
@@ -141,26 +141,26 @@ func triageOf(db *gorm.DB) (triage.Triage, error) {
 // connection broke: a second Forget would not find the key that the first has deleted.
 func txRunner(db *gorm.DB, keys store.Store) store.TxRunner {
 	db = txscope.WithOwnConn(db)
-	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
+	return func(ctx context.Context, access store.Access, fn store.TxFunc) error {
 		conn := gormconn.ConnOf(db)
 		if gormconn.InTransaction(conn) {
-			return fn(store.Executor{Conn: conn, Pool: txscope.PoolOf(db), Logger: db.Logger})
+			return fn(ctx, store.Executor{Conn: conn, Pool: txscope.PoolOf(db), Logger: db.Logger})
 		}
-		run := func(conn gorm.ConnPool) error { return fn(store.Executor{Conn: conn, Logger: db.Logger}) }
+		run := func(conn gorm.ConnPool) error { return fn(ctx, store.Executor{Conn: conn, Logger: db.Logger}) }
 		if err := gormconn.CheckComparable(conn); err != nil {
 			return err
 		}
-		ctx, cancel := context.WithCancel(ctx)
+		txCtx, cancel := context.WithCancel(ctx)
 		defer cancel()
-		scope := txscope.FromContext(ctx)
-		if scope != nil && scope.Admits(ctx, db) {
-			return inSubtransaction(ctx, scope.Subtx.DB(), access, run)
+		scope := txscope.FromContext(txCtx)
+		if scope != nil && scope.Admits(txCtx, db) {
+			return inSubtransaction(txCtx, scope.Subtx.DB(), access, run)
 		}
 		if err := txscope.ReserveConn(conn); err != nil {
 			return err
 		}
 		defer txscope.ReleaseConn(conn)
-		return keys.RunInTx(ctx, conn, access, run)
+		return keys.RunInTx(txCtx, conn, access, run)
 	}
 }
 

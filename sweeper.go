@@ -31,6 +31,14 @@ const firstRetryDelay = time.Second
 // maxRestartDelay is how long Run may keep resuming at its cursor before it starts from the beginning again.
 const maxRestartDelay = time.Hour
 
+// sweepTxTimeout ends a transaction whose connection no longer responds. It is long, because a healthy batch may have to read
+// millions of protected keys, and a limit that it exceeded would prevent every later batch.
+const sweepTxTimeout = time.Hour
+
+// errSweepTxTimeout does not wrap [context.DeadlineExceeded], which a caller would take for the end of its own context.
+var errSweepTxTimeout = fmt.Errorf("%w within %v; check the network, and whether another transaction has locked the table",
+	store.ErrNoResponse, sweepTxTimeout)
+
 // SweeperConfig configures a [Sweeper]. It controls the pace of a sweep, not which keys are deleted. The zero value is
 // ready to use. In each field, 0 selects the default, and a negative value is rejected.
 type SweeperConfig struct {
@@ -135,7 +143,7 @@ func NewSweeper(db *gorm.DB, config SweeperConfig) (*Sweeper, error) {
 			"multiply a number by a unit, such as time.Minute", config.Interval)
 	}
 	db = db.Session(&gorm.Session{NewDB: true})
-	sweep := keys.NewSweep(p.retention, txRunner(db, keys))
+	sweep := keys.NewSweep(p.retention, withSweepTxTimeout(txRunner(db, keys)))
 	return &Sweeper{
 		plugin:      p,
 		db:          db,
@@ -180,8 +188,9 @@ func (c SweeperConfig) validate() error {
 // Run sweeps immediately and then every Interval, each time until no backlog is left. A sweep that fails is logged,
 // reported to Config.Observe, and retried with a backoff of up to Interval. One that cannot get a lock is retried too.
 //
-// Run returns nil when ctx ends, and leaves no goroutine running. Cancel ctx before you close the pool. On SQLite,
-// returning can take up to busy_timeout.
+// Run returns nil when ctx ends. Cancel ctx before you close the pool. On SQLite, returning can take up to busy_timeout.
+// On MySQL, a connection that has stopped responding can delay it by a few seconds, and keep a goroutine running afterwards.
+// See docs/reference/databases.md#unresponsive-connections.
 //
 // Run usually resumes where it stopped, so it may delete a key that it once skipped up to an hour late.
 func (s *Sweeper) Run(ctx context.Context) error {
@@ -257,7 +266,7 @@ func (s *Sweeper) SweepOnce(ctx context.Context) (int64, error) {
 // MySQL backup, prefer [Sweeper.Run]: a restart reads the index entries of all keys deleted since the backup began.
 //
 // Sweep returns [ErrSchema], before deleting anything, if the table is not an idempotency key table. It also returns
-// context and database errors.
+// context and database errors. Each transaction is limited to an hour, in case its connection has stopped responding.
 func (s *Sweeper) Sweep(ctx context.Context) (SweepReport, error) {
 	return s.continueOrRestart(ctx, s.config.MaxBatches)
 }
@@ -371,7 +380,7 @@ const failureSweepAttempts = 3
 // listed again once its key is swept. It reports whether a lock has prevented that. Other errors are only logged.
 func (s *Sweeper) sweepFailures(ctx context.Context) (blocked bool) {
 	failureLog := s.store.Failures()
-	runInTx := pauseBetweenWrites(txRunner(s.db, s.store), s.config.Pause)
+	runInTx := pauseBetweenWrites(withSweepTxTimeout(txRunner(s.db, s.store)), s.config.Pause)
 	var err error
 	for range failureSweepAttempts {
 		err = failureLog.DeleteObsoleteFailures(ctx, runInTx, s.plugin.config.failureRetentions())
@@ -389,11 +398,26 @@ func (s *Sweeper) sweepFailures(ctx context.Context) (blocked bool) {
 	return false
 }
 
+// withSweepTxTimeout returns a runner that limits each transaction. A limit for several would depend on the settings and on the
+// size of the backlog.
+func withSweepTxTimeout(runInTx store.TxRunner) store.TxRunner {
+	return func(ctx context.Context, access store.Access, fn store.TxFunc) error {
+		limited, cancel := context.WithTimeout(ctx, sweepTxTimeout)
+		defer cancel()
+		err := runInTx(limited, access, fn)
+		timedOut := limited.Err() != nil && ctx.Err() == nil
+		if err != nil && timedOut {
+			return errSweepTxTimeout
+		}
+		return err
+	}
+}
+
 // pauseBetweenWrites returns a runner that leaves SQLite's write lock to the application for as long as its last write
 // transaction took, up to maxPause. These transactions are too small to justify a whole SweeperConfig.Pause each.
 func pauseBetweenWrites(runInTx store.TxRunner, maxPause time.Duration) store.TxRunner {
 	var pause time.Duration
-	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
+	return func(ctx context.Context, access store.Access, fn store.TxFunc) error {
 		if access == store.ReadOnly {
 			return runInTx(ctx, access, fn)
 		}

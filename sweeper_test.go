@@ -34,7 +34,7 @@ func TestFailureSweepPausesBetweenWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var duration time.Duration
 		var began time.Time
-		runInTx := pauseBetweenWrites(func(context.Context, store.Access, func(store.Executor) error) error {
+		runInTx := pauseBetweenWrites(func(context.Context, store.Access, store.TxFunc) error {
 			began = time.Now()
 			time.Sleep(duration)
 			return nil

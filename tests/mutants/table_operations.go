@@ -11,6 +11,22 @@ var sweeperMutants = []mutant{
 		tests: []string{"TestSweepUsesPerKeyExpiry"},
 	},
 	{
+		name:  "sweep-waits-for-a-silent-connection",
+		file:  "sweeper.go",
+		old:   "context.WithTimeout(ctx, sweepTxTimeout)",
+		new:   "context.WithCancel(ctx)",
+		pkg:   "tests",
+		tests: []string{"TestSweeperRecoversFromASilentConnection"},
+	},
+	{
+		name:  "silent-rollback-is-not-reported",
+		file:  "internal/store/tx_end.go",
+		old:   "if !returned || driverGaveUp {",
+		new:   "if !returned && driverGaveUp {",
+		pkg:   "tests",
+		tests: []string{"TestSweeperRecoversFromASilentConnection"},
+	},
+	{
 		name:  "source-retention-is-ignored",
 		file:  "sweeper.go",
 		old:   "return settings.Retention",

@@ -109,7 +109,7 @@ func (s *Store) Get(ctx context.Context, e store.Executor, key store.Key) (*stor
 
 // Delete implements store.Store.
 func (s *Store) Delete(ctx context.Context, runInTx store.TxRunner, key store.Key) error {
-	return runInTx(ctx, store.ReadWrite, func(e store.Executor) error {
+	return runInTx(ctx, store.ReadWrite, func(ctx context.Context, e store.Executor) error {
 		return s.DeleteJoined(ctx, e, store.DeleteParams{Key: key})
 	})
 }

@@ -3,6 +3,7 @@ package postgres
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"maps"
 	"time"
@@ -38,7 +39,7 @@ func (s *sweep) ResetCursor() { clear(s.cursors) }
 
 // Prepare implements store.Sweep.
 func (s *sweep) Prepare(ctx context.Context) error {
-	return s.runInTx(ctx, store.ReadOnly, func(e store.Executor) error {
+	return s.runInTx(ctx, store.ReadOnly, func(ctx context.Context, e store.Executor) error {
 		if err := CheckSchema(ctx, e.Conn, s.table); err != nil {
 			return err
 		}
@@ -52,10 +53,13 @@ func (s *sweep) Prepare(ctx context.Context) error {
 func (s *sweep) Delete(ctx context.Context, limit int64) (store.SweepResult, error) {
 	var result store.SweepResult
 	advanced := make(cursorSet)
-	err := s.runInTx(ctx, store.ReadWrite, func(e store.Executor) (err error) {
+	err := s.runInTx(ctx, store.ReadWrite, func(ctx context.Context, e store.Executor) (err error) {
 		result, err = s.runBatch(ctx, operationExecutor{Executor: e}, limit, advanced)
 		return err
 	})
+	if errors.Is(err, store.ErrNoResponse) { // Every other error names its operation.
+		err = fmt.Errorf("idempotency: sweep: %w", err)
+	}
 	if err != nil {
 		return store.SweepResult{}, err
 	}

@@ -42,12 +42,12 @@ func TestSweepResumesAtCursor(t *testing.T) {
 		return pages
 	}
 	s := sweep{table: store.Table{Name: "keys"}, retention: store.RetentionPolicy{Fallback: store.Retentions{"": time.Hour}}, cursors: make(cursorSet)}
-	s.runInTx = func(ctx context.Context, _ store.Access, fn func(store.Executor) error) error {
+	s.runInTx = func(ctx context.Context, _ store.Access, fn store.TxFunc) error {
 		tx, err := pool.BeginTx(ctx, nil)
 		must(err)
 		defer tx.Rollback()
 		before := fetched(tx) // The counter may still include earlier transactions.
-		must(fn(store.Executor{Conn: tx, Logger: logger.Discard}))
+		must(fn(ctx, store.Executor{Conn: tx, Logger: logger.Discard}))
 		read = fetched(tx) - before
 		return tx.Commit()
 	}

@@ -101,7 +101,7 @@ func (t FailureTable) obsoleteQuery(retentions store.Retentions) Query {
 // deleteBatch deletes the rows that query selects, and reports whether running it again may delete more.
 func (t FailureTable) deleteBatch(ctx context.Context, runInTx store.TxRunner, query Query) (more bool, err error) {
 	var found []failureVersion
-	err = runInTx(ctx, store.ReadOnly, func(e store.Executor) (err error) {
+	err = runInTx(ctx, store.ReadOnly, func(ctx context.Context, e store.Executor) (err error) {
 		found, err = findFailures(ctx, e.Conn, query)
 		return err
 	})
@@ -110,7 +110,7 @@ func (t FailureTable) deleteBatch(ctx context.Context, runInTx store.TxRunner, q
 	}
 	var total int64
 	for chunk := range slices.Chunk(found, failuresPerDelete) {
-		err := runInTx(ctx, store.ReadWrite, func(e store.Executor) error {
+		err := runInTx(ctx, store.ReadWrite, func(ctx context.Context, e store.Executor) error {
 			deleted, err := t.deleteUnchanged(ctx, e.Conn, chunk)
 			total += deleted
 			return err

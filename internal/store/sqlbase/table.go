@@ -137,7 +137,7 @@ const claimIDColumn = "HEX(CAST(claimed_at AS CHAR))"
 // can wait for another writer only until its first read.
 func (t Table) Delete(ctx context.Context, runInTx store.TxRunner, key store.Key) error {
 	var claim ClaimID
-	err := runInTx(ctx, store.ReadOnly, func(e store.Executor) (err error) {
+	err := runInTx(ctx, store.ReadOnly, func(ctx context.Context, e store.Executor) (err error) {
 		claim, err = t.FindClaim(ctx, e, key, "")
 		return err
 	})
@@ -147,7 +147,7 @@ func (t Table) Delete(ctx context.Context, runInTx store.TxRunner, key store.Key
 	if claim == "" {
 		return store.ErrKeyNotFound
 	}
-	return runInTx(ctx, store.ReadWrite, func(e store.Executor) error { return t.DeleteClaim(ctx, e, key, claim) })
+	return runInTx(ctx, store.ReadWrite, func(ctx context.Context, e store.Executor) error { return t.DeleteClaim(ctx, e, key, claim) })
 }
 
 // FindClaim returns the ID of a key's claim, or "" if the key has no row.

@@ -135,7 +135,7 @@ func testFailureSweepKeepsANewMismatch(f *fixture) {
 	f.writeFailures(failureOf(key, 6*time.Hour, "failed"))
 	f.insert(agedKey(key, 4*time.Hour, day))
 	mismatch := sync.OnceFunc(func() { f.writeFailures(failureOf(key, time.Hour, store.MismatchReason)) })
-	runInTx := func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
+	runInTx := func(ctx context.Context, access store.Access, fn store.TxFunc) error {
 		if access == store.ReadWrite {
 			mismatch()
 		}

@@ -146,8 +146,8 @@ func executor(conn gorm.ConnPool) store.Executor {
 
 // txRunner returns a runner whose transactions are those of Store.RunInTx on conn.
 func (f *fixture) txRunner(conn gorm.ConnPool) store.TxRunner {
-	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
-		return f.store.RunInTx(ctx, conn, access, func(tx gorm.ConnPool) error { return fn(executor(tx)) })
+	return func(ctx context.Context, access store.Access, fn store.TxFunc) error {
+		return f.store.RunInTx(ctx, conn, access, func(tx gorm.ConnPool) error { return fn(ctx, executor(tx)) })
 	}
 }
 

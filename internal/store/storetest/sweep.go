@@ -54,9 +54,9 @@ func (f *fixture) insertExpired(count int) {
 
 // beforeCommit returns a runner that calls hook in each of its write transactions, after their statements.
 func (f *fixture) beforeCommit(hook func() error) store.TxRunner {
-	return func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
-		return f.txRunner(f.pool)(ctx, access, func(e store.Executor) error {
-			if err := fn(e); err != nil || access == store.ReadOnly {
+	return func(ctx context.Context, access store.Access, fn store.TxFunc) error {
+		return f.txRunner(f.pool)(ctx, access, func(ctx context.Context, e store.Executor) error {
+			if err := fn(ctx, e); err != nil || access == store.ReadOnly {
 				return err
 			}
 			return hook()
@@ -183,7 +183,7 @@ func testSweepConcurrent(f *fixture) {
 func testSweepRenewedKey(f *fixture) {
 	key := f.key("renewed")
 	f.insert(agedKey(key, 4*day, day))
-	renewFirst := func(ctx context.Context, access store.Access, fn func(store.Executor) error) error {
+	renewFirst := func(ctx context.Context, access store.Access, fn store.TxFunc) error {
 		if access == store.ReadWrite {
 			_, err := f.pool.ExecContext(ctx, "UPDATE idempotency_keys SET expires_at = '2999-01-01 00:00:00'")
 			f.noError("renew the key", err)
