@@ -66,22 +66,15 @@ func (s *Store) RunInTx(ctx context.Context, pool gorm.ConnPool, access store.Ac
 	if err != nil {
 		return err
 	}
-	end := gormconn.AwaitRollback
-	defer func() { err = cmp.Or(end(ctx, tx), err) }()
+	defer func() { err = cmp.Or(gormconn.AwaitRollback(ctx, tx), err) }()
 	if err := fn(tx); err != nil {
 		discardIfReadOnly(pool, tx, err)
 		return err
 	}
-	if access == store.ReadWrite {
-		end = s.commit
+	if access == store.ReadOnly {
+		return nil
 	}
-	return nil
-}
-
-// commit ends a transaction of RunInTx, even if it fails. The driver observes the context with which the transaction began.
-func (s *Store) commit(_ context.Context, tx gorm.ConnPool) error {
-	defer func() { _ = gormconn.Rollback(tx) }() // A type other than *sql.Tx may stay open after a failed Commit.
-	return s.CommitError(gormconn.Commit(tx))
+	return s.CommitError(gormconn.Commit(tx)) // The driver observes the context with which the transaction began.
 }
 
 // Get implements store.Store.
