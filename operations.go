@@ -140,8 +140,8 @@ func triageOf(db *gorm.DB) (triage.Triage, error) {
 // statement, and an existing key is not found. And database/sql retries a statement outside a transaction if the
 // connection broke: a second Forget would not find the key that the first has deleted.
 func txRunner(db *gorm.DB, keys store.Store) store.TxRunner {
-	db = txscope.WithOwnConn(db)
 	return func(ctx context.Context, access store.Access, fn store.TxFunc) error {
+		db := txscope.WithOwnConn(ctx, db)
 		conn := gormconn.ConnOf(db)
 		if gormconn.InTransaction(conn) {
 			return fn(ctx, store.Executor{Conn: conn, Pool: txscope.PoolOf(db), Logger: db.Logger})

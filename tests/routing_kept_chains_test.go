@@ -108,6 +108,21 @@ func TestKeptChainJoinsEachHandler(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
+// GORM gives such a session none of the chain's settings, as it does for the argument of a hook.
+func TestSessionWithNewDBOnAKeptChainJoinsItsHandler(t *testing.T) {
+	t.Parallel()
+	eachChainSetting(t, func(t *testing.T, db *gorm.DB) {
+		for name, write := range chainWrites {
+			deliver := func(id string, chain *gorm.DB) error {
+				return viaDo(db, id, func(*gorm.DB) error { return write(chain.Session(&gorm.Session{NewDB: true}), name) })
+			}
+			duringFailingHandler(t, db, func(chain *gorm.DB) error { return deliver("during "+name, chain) })
+			assertNoError(t, deliver("after "+name, usedChain(t, db, name)))
+			assertOrderCount(t, db, name, 4)
+		}
+	}, testdb.GoroutineFallback, testdb.RowLocks)
+}
+
 // A handler counts the rows, and its caller lists them after the commit.
 func TestChainWithTheHandlersContextWorksAfterTheCommit(t *testing.T) {
 	t.Parallel()
@@ -262,23 +277,20 @@ func TestHandlesFromAStoresStatementStayInTheHandler(t *testing.T) {
 	eachChainSetting(t, func(t *testing.T, db *gorm.DB) {
 		requireNoError(t, insertOrder(db, "seed"))
 		worker := startWorker(t)
-		withBatch := func(store *gorm.DB, fn func(batch *gorm.DB) error) error {
-			return store.Where("event = 'seed'").FindInBatches(&[]order{}, 10, func(batch *gorm.DB, _ int) error { return fn(batch) }).Error
-		}
 		for name, write := range map[string]func(store *gorm.DB) error{
 			"a batch, on an older worker": func(store *gorm.DB) error {
-				return withBatch(store, func(batch *gorm.DB) error { return worker.run(writeOrder, batch) })
+				return withBatchOfOrders(store, func(batch *gorm.DB) error { return worker.run(writeOrder, batch) })
 			},
 			"a batch's transaction, on an older worker": func(store *gorm.DB) error {
-				return withBatch(store, func(batch *gorm.DB) error { return worker.run(writeInTransaction, batch) })
+				return withBatchOfOrders(store, func(batch *gorm.DB) error { return worker.run(writeInTransaction, batch) })
 			},
 			"a call on a batch, on an older worker": func(store *gorm.DB) error {
-				return withBatch(store, func(batch *gorm.DB) error {
+				return withBatchOfOrders(store, func(batch *gorm.DB) error {
 					return worker.run(func(db *gorm.DB) error { return viaDo(db, "inner", writeOrder) }, batch)
 				})
 			},
 			"a batch with another context": func(store *gorm.DB) error {
-				return withBatch(store, func(batch *gorm.DB) error {
+				return withBatchOfOrders(store, func(batch *gorm.DB) error {
 					return batch.WithContext(context.Background()).Exec(insertEvent, "e").Error
 				})
 			},
@@ -301,6 +313,59 @@ func TestHandlesFromAStoresStatementStayInTheHandler(t *testing.T) {
 			}
 		}
 	})
+}
+
+func withBatchOfOrders(store *gorm.DB, fn func(batch *gorm.DB) error) error {
+	return store.Where("event = 'seed'").FindInBatches(&[]order{}, 10, func(batch *gorm.DB, _ int) error { return fn(batch) }).Error
+}
+
+func TestBatchStaysInItsHandlerOnAWorkerOfAnotherOne(t *testing.T) {
+	t.Parallel()
+	eachChainSetting(t, func(t *testing.T, db *gorm.DB) {
+		requireNoError(t, insertOrder(db, "seed"))
+		older := startWorker(t)
+		err := viaDo(db, "starts the worker", func(*gorm.DB) error {
+			shared := startWorker(t)
+			handler := func(*gorm.DB) error {
+				return withBatchOfOrders(db, func(batch *gorm.DB) error { return shared.run(writeOrder, batch) })
+			}
+			assertNoError(t, older.run(func(db *gorm.DB) error { return viaDo(db, "e", handler) }, db))
+			return errRollback
+		})
+		requireError(t, err, errRollback)
+		assertOrderCount(t, db, "e", 1)
+	}, testdb.GoroutineFallback, testdb.RowLocks)
+}
+
+func TestBatchOfAFailedHandlerAdmitsNoWrite(t *testing.T) {
+	t.Parallel()
+	eachChainSetting(t, func(t *testing.T, db *gorm.DB) {
+		requireNoError(t, insertOrder(db, "seed"))
+		var retained *gorm.DB
+		err := viaDo(db, "e", func(*gorm.DB) error {
+			return withBatchOfOrders(db, func(batch *gorm.DB) error {
+				retained = batch
+				return errRollback
+			})
+		})
+		if writeOrder(retained) == nil {
+			t.Error("the late write has succeeded")
+		}
+		requireRolledBack(t, db, err)
+	}, testdb.GoroutineFallback)
+}
+
+func TestCallOnAChainOfTheHandlersTxJoinsAfterAnInnerCallHasUsedIt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
+			chain := tx.Table("orders")
+			assertNoError(t, viaDo(tx, "first", func(*gorm.DB) error { return countOn(chain) }))
+			return viaDo(chain, "e", writeOrder)
+		}))
+		assertOrderCount(t, db, "e", 1)
+	}, testdb.GoroutineFallback)
 }
 
 func TestLastCallbackWritesInTheHandlersTransaction(t *testing.T) {

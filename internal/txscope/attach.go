@@ -16,7 +16,7 @@ import (
 //
 // But a chain, such as db.Table("notes"), runs all of its statements in one gorm.Statement, and the application may use it again in
 // another handler, or in none. So a finished statement gets a mark in its settings, and the chain's next statement restores the
-// chain's own connection. The arguments of hooks and of FindInBatches do not pass settings on, so their statements have no mark.
+// chain's own connection. The arguments of hooks and of FindInBatches are sessions with NewDB, whose statements inherit no settings.
 
 // attachmentKey is the key of the attachment in the settings of a running statement. It includes the statement because GORM
 // copies the settings to derived statements.
@@ -77,34 +77,44 @@ func hasAttachedPool(db *gorm.DB) bool {
 	return isAttached
 }
 
-// restoreOwnConn must be called before a statement is routed. If the statement is on a chain that has joined a handler before, it
-// restores the chain's own connection, and returns true.
+// restoreOwnConn must be called before a statement is routed. If an earlier statement has left it on a handler's pool, to which it
+// does not belong, it restores the handle's own connection, and returns true.
 func restoreOwnConn(db *gorm.DB) bool {
-	if !hasAttachedPool(db) {
+	pool, isAttached := db.Statement.ConnPool.(*gormconn.AttachedPool)
+	if !isAttached {
 		return false
 	}
 	releaseStatement(db) // The chain's previous statement may have panicked.
-	value, _ := db.Statement.Settings.Load(finishedKey{})
-	a, isFinished := value.(*attachment)
-	if !isFinished || db.Statement.ConnPool != &a.pool {
+	if staysAttached(db, pool) {
+		db.Statement.ConnPool = pool.DB // GORM's default transaction must not decide again.
 		return false
 	}
-	// A chain with a handler's context is that handler's own, so it does not leave merely because its context was replaced.
-	lostHandlersContext := a.hadMarkedContext && !isMarked(db.Statement.Context)
-	if lostHandlersContext && a.handler.KeepsAttached(db.Statement.Context) {
-		return false
-	}
-	db.Statement.ConnPool = a.pool.Own
+	db.Statement.ConnPool = pool.Own
 	return true
 }
 
-// WithOwnConn does for a call of the library what restoreOwnConn does for a statement. It returns the handle that the call must use.
-func WithOwnConn(db *gorm.DB) *gorm.DB {
+// staysAttached reports whether a new statement belongs to the handler on whose pool an earlier one has left it.
+func staysAttached(db *gorm.DB, pool *gormconn.AttachedPool) bool {
+	ctx := db.Statement.Context
+	value, _ := db.Statement.Settings.Load(finishedKey{})
+	a, hasMark := value.(*attachment)
+	if hasMark && pool == &a.pool {
+		// A chain with a handler's context is that handler's own, so it does not leave merely because its context was replaced.
+		lostHandlersContext := a.hadMarkedContext && !isMarked(ctx)
+		return lostHandlersContext && pool.Handler.KeepsAttached(ctx)
+	}
+	// A chain's session with NewDB has no mark either. It leaves only for a handler that has certainly sent the statement.
+	return pool.Handler.KeepsAttached(ctx) || FromContext(ctx) == nil || inheritedFromGoroutine(ctx)
+}
+
+// WithOwnConn does for a call of the library with ctx what restoreOwnConn does for a statement. It returns the handle that the call
+// must use.
+func WithOwnConn(ctx context.Context, db *gorm.DB) *gorm.DB {
 	if !hasAttachedPool(db) {
 		return db
 	}
 	// Clauses returns the statement that the handle's next operation would use. WithContext copies it, because it may be running.
-	session := db.Clauses().WithContext(db.Statement.Context)
+	session := db.Clauses().WithContext(ctx)
 	if !restoreOwnConn(session) {
 		return db
 	}

@@ -115,7 +115,7 @@ func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(callbackRoute
 // recognized. Unless the write is rejected, send is called with the connection to use, and with whether that is in a
 // transaction.
 func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPool, inTransaction bool) error) error {
-	db = WithOwnConn(db).Session(&gorm.Session{NewDB: true, Initialized: true})
+	db = WithOwnConn(db.Statement.Context, db).Session(&gorm.Session{NewDB: true, Initialized: true})
 	db.Statement.ConnPool = gormconn.ConnOf(db)
 	db.Statement.SQL.WriteString(statement)
 	db.Statement.Vars = args

@@ -85,7 +85,8 @@ func (s *Scope) Enter(db *gorm.DB) error {
 		s.callerTx = running.acquireTx(s.Conn, s.Pool, s.Dialect)
 		return s.join(db, s.callerTx.Root())
 	case inSubtx:
-		if sharedtx.HasEnded(s.Conn) { // The call would join the enclosing handler instead.
+		// A store's transaction that has ended leads to the running handler, in which the call would commit.
+		if !place.subtx.Ended() && sharedtx.HasEnded(s.Conn) {
 			return fmt.Errorf("idempotency: begin: %w", sql.ErrTxDone)
 		}
 		return s.join(db, place.subtx)
