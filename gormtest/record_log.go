@@ -95,12 +95,26 @@ func (r *Recorder) record(s Statement) {
 	s.Caller = userCaller()
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	endsTransaction := s.Text == textCommit || s.Text == textRollback
+	if endsTransaction && s.Caller == "" { // The library ends its own transactions on another goroutine.
+		s.Caller = r.callerOfBegin(s.Conn)
+	}
 	if _, holdsKey := r.heldKeys[s.Conn]; !holdsKey {
 		for _, key := range r.heldKeys {
 			s.Beside = key
 		}
 	}
 	r.statements = append(r.statements, s)
+}
+
+// callerOfBegin returns the Caller of a connection's latest BEGIN. It requires r.mu.
+func (r *Recorder) callerOfBegin(conn uint32) string {
+	for _, s := range slices.Backward(r.statements) {
+		if s.Conn == conn && s.Text == textBegin {
+			return s.Caller
+		}
+	}
+	return ""
 }
 
 // sawSQL reports whether the code under test has sent any statement to the database.

@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -145,4 +146,22 @@ func callThrough(recorder *gormtest.Recorder) error {
 		return err
 	}
 	return response.Body.Close()
+}
+
+// The library ends its own transactions on another goroutine, so that it can stop waiting for them.
+func TestRecorderNamesTheCallerOfTheLibrarysOwnTransactions(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireProcessed(t, db, "e")
+		recorder := gormtest.Record(t, db)
+		_, err := idempotency.Lookup(t.Context(), recorder.DB(), "s", "e")
+		requireNoError(t, err)
+		requireNoError(t, idempotency.Forget(t.Context(), recorder.DB(), "s", "e"))
+		for _, statement := range recorder.Statements() {
+			if !strings.Contains(statement.Caller, "gormtest_test.go:") {
+				t.Errorf("%s: got the caller %q, want a line of this test", statement.Text, statement.Caller)
+			}
+		}
+	})
 }
