@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"maps"
 	"sync/atomic"
 	"testing"
 
@@ -118,6 +119,36 @@ func TestCallOnAnEndedTransactionOfAStoreFails(t *testing.T) {
 				return nil
 			}))
 			assertNoKey(t, db, "s", "inner")
+		}
+	})
+}
+
+// On tx, a store's transaction is one of GORM's savepoints, which it rolls back with that transaction's context.
+func TestCancelledTransactionOnTheHandlersTxRollsBack(t *testing.T) {
+	t.Parallel()
+	entries := maps.Clone(entryPoints)
+	entries["Handler"] = viaRetryingHandler // If the provider has left, the cancellation fails the whole delivery.
+	testdb.Each(t, func(t *testing.T) {
+		for name, enter := range entries {
+			t.Run(name, func(t *testing.T) {
+				t.Parallel()
+				db := openDB(t, dbOptions{})
+				requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+					ctx, cancel := context.WithCancel(tx.Statement.Context)
+					defer cancel()
+					chain := tx.WithContext(ctx).Table("orders")
+					err := chain.Transaction(func(tx *gorm.DB) error {
+						assertNoError(t, writeOrder(tx))
+						cancel()
+						return ctx.Err()
+					})
+					assertError(t, err, context.Canceled)
+					assertError(t, writeOrder(chain), context.Canceled)
+					return insertOrder(tx, "kept")
+				}))
+				assertOrderCount(t, db, "e", 0)
+				assertOrderCount(t, db, "kept", 1)
+			})
 		}
 	})
 }

@@ -165,6 +165,7 @@ func (r Router) beforeSend(op operation) func(*gorm.DB) {
 		}
 		if needsRouting() {
 			recordHookError(db)
+			ignoreCancelOfRollback(db, op)
 			r.route(db, op)
 		}
 		r.rejectFailedContext(db, op) // This must follow route, which waits for a transaction that is ending.
@@ -178,5 +179,6 @@ func afterAll(op operation) func(*gorm.DB) {
 		recordExpiredStatement(db, op)
 		recordUnsentStatement(db)
 		recordHookError(db)
+		restoreCancelledContext(db)
 	}
 }

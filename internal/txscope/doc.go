@@ -55,6 +55,7 @@
 //   - registry.go tracks the running handlers, their goroutines and their transactions, keys.go the idempotency keys that
 //     they hold, and reserved_conn.go the single connections that they use.
 //   - transient.go and expired.go keep a handler that ignored a transient error from committing.
+//   - cancelled_rollback.go rolls back a transaction on the handler's tx whose context the handler has cancelled.
 //   - lock.go holds the application's mutexes until the transaction ends, and reports the locks that can hang a handler
 //     or lose its updates.
 //   - timeout.go limits a handler's run time.
