@@ -87,6 +87,7 @@ var allAdvice = []advice{
 		differences: "misreads .* in float|changes half float in (bigint|boolean)|rejects .* bytes in json",
 	},
 	{name: "mysql with failover", plain: plainMySQL, parameters: "rejectReadOnly=true"},
+	{name: "mysql with a read timeout", plain: plainMySQL, parameters: "readTimeout=5m"},
 	{name: "mysql with golang-migrate", plain: plainMySQL, parameters: "multiStatements=true"},
 	{name: "sqlite", plain: plainMattn, parameters: "_journal_mode=WAL&_synchronous=FULL&_txlock=immediate"},
 	{
