@@ -271,7 +271,7 @@ func TestKeptChainWorksAfterAPanic(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
-// GORM derives these handles from a statement that has joined the handler. They stay in its transaction, whoever uses them.
+// GORM derives these handles from a statement that has joined the handler. They stay in its transaction on any goroutine.
 func TestHandlesFromAStoresStatementStayInTheHandler(t *testing.T) {
 	t.Parallel()
 	eachChainSetting(t, func(t *testing.T, db *gorm.DB) {
