@@ -221,6 +221,43 @@ func TestLibraryAcceptsAUsedChain(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
+func TestForgetOnAChainWithTheHandlersContextRollsBack(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{config: idempotency.Config{ContextOnly: true}})
+		requireProcessed(t, db, "earlier")
+		err := viaDo(db, "e", func(tx *gorm.DB) error {
+			chain := db.WithContext(tx.Statement.Context).Table("orders")
+			assertNoError(t, errors.Join(countOn(chain), idempotency.Forget(t.Context(), chain, "s", "earlier")))
+			return errRollback
+		})
+		requireError(t, err, errRollback)
+		requireReplay(t, db, "earlier")
+	})
+}
+
+// ownTxTypePool may return its own type of transaction, which the pool that stays in a chain cannot pass on.
+type ownTxTypePool struct{ *sql.DB }
+
+func (p ownTxTypePool) BeginTx(ctx context.Context, options *sql.TxOptions) (gorm.ConnPool, error) {
+	return p.DB.BeginTx(ctx, options)
+}
+
+func TestTransactionOnAUsedChainOfACustomPoolIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		pool, err := db.DB()
+		requireNoError(t, err)
+		db.ConnPool = ownTxTypePool{DB: pool}
+		db.Statement.ConnPool = db.ConnPool
+
+		chain := usedChain(t, db, "first")
+		requireUnsupported(t, writeInTransaction(chain))
+		requireNoError(t, writeOrder(chain))
+	}, testdb.GoroutineFallback)
+}
+
 // The argument of db.Connection is a chain too.
 func TestConnectionIsKeptAfterAHandlerHasUsedIt(t *testing.T) {
 	t.Parallel()
@@ -327,13 +364,15 @@ func TestBatchStaysInItsHandlerOnAWorkerOfAnotherOne(t *testing.T) {
 		err := viaDo(db, "starts the worker", func(*gorm.DB) error {
 			shared := startWorker(t)
 			handler := func(*gorm.DB) error {
-				return withBatchOfOrders(db, func(batch *gorm.DB) error { return shared.run(writeOrder, batch) })
+				return withBatchOfOrders(db, func(batch *gorm.DB) error {
+					return errors.Join(shared.run(writeOrder, batch), shared.run(writeInTransaction, batch))
+				})
 			}
 			assertNoError(t, older.run(func(db *gorm.DB) error { return viaDo(db, "e", handler) }, db))
 			return errRollback
 		})
 		requireError(t, err, errRollback)
-		assertOrderCount(t, db, "e", 1)
+		assertOrderCount(t, db, "e", 2)
 	}, testdb.GoroutineFallback, testdb.RowLocks)
 }
 

@@ -104,7 +104,7 @@ func staysAttached(db *gorm.DB, pool *gormconn.AttachedPool) bool {
 		return lostHandlersContext && pool.Handler.KeepsAttached(ctx)
 	}
 	// A chain's session with NewDB has no mark either. It leaves only for a handler that has certainly sent the statement.
-	return pool.Handler.KeepsAttached(ctx) || FromContext(ctx) == nil || inheritedFromGoroutine(ctx)
+	return pool.Handler.KeepsAttached(ctx) || certainHandler(ctx) == nil
 }
 
 // WithOwnConn does for a call of the library with ctx what restoreOwnConn does for a statement. It returns the handle that the call
@@ -122,9 +122,19 @@ func WithOwnConn(ctx context.Context, db *gorm.DB) *gorm.DB {
 }
 
 // KeepsAttached reports whether a call on a handle that was attached to s still belongs in its transaction. Begin does not see a
-// statement's settings, so it cannot tell a chain from a hook's argument. A call that comes from no handler therefore stays.
+// statement's settings, so it cannot tell a chain from a hook's argument. While s is running, a call therefore leaves only for
+// a handler that has certainly made it. One that merely started the goroutine may have started a shared worker.
 func (s *Scope) KeepsAttached(ctx context.Context) bool {
-	caller := FromContext(ctx)
+	caller := certainHandler(ctx)
 	inOtherTransaction := caller != nil && caller.Subtx.Transaction() != s.Subtx.Transaction()
 	return !inOtherTransaction && !s.Returned()
+}
+
+// certainHandler is [FromContext], except that it returns nil for a handler that has only started the calling goroutine.
+func certainHandler(ctx context.Context) *Scope {
+	s := FromContext(ctx)
+	if inheritedFromGoroutine(ctx) {
+		return nil
+	}
+	return s
 }
