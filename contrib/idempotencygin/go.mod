@@ -4,7 +4,7 @@ go 1.25.0
 
 require (
 	github.com/gin-gonic/gin v1.9.1
-	github.com/gorm-idempotency/idempotency v0.0.0-20270104175411-1761c6e20f7a
+	github.com/gorm-idempotency/idempotency v0.0.0-20270104185648-69e050895b94
 	gorm.io/gorm v1.26.1
 )
 
