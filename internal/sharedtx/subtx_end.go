@@ -187,6 +187,7 @@ func (s *Subtx) rollbackToLabel(ctx context.Context, label string) error {
 	if err := t.rollbackToDirectSavepoint(ctx, label, isOwn); err != nil {
 		return err
 	}
+	s.abortCause = nil
 	s.runRollbackHooks(label)
 	return t.RollbackCause()
 }
