@@ -1,9 +1,13 @@
 package tests
 
 import (
+	"context"
 	"testing"
 
 	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // These tests cover the savepoints that a handler creates on its tx. The package tests/differential compares many more
@@ -14,6 +18,16 @@ import (
 func readThroughStore(t testing.TB, db, tx *gorm.DB) {
 	t.Helper()
 	assertNoError(t, db.WithContext(tx.Statement.Context).Find(&[]order{}).Error)
+}
+
+// withTransactionHandle adapts a handler to the middlewares, which give it a handle on the pool instead of a transaction.
+func withTransactionHandle(handler func(tx *gorm.DB) error) func(*gorm.DB) error {
+	return func(tx *gorm.DB) error {
+		if _, isTransaction := tx.Statement.ConnPool.(gorm.TxCommitter); isTransaction {
+			return handler(tx)
+		}
+		return tx.Transaction(handler)
+	}
 }
 
 func TestHandlerContinuesAfterANestedTransactionHasFailed(t *testing.T) {
@@ -39,4 +53,126 @@ func TestHandlerContinuesAfterANestedTransactionHasFailed(t *testing.T) {
 			assertOrderCount(t, db, event, 1)
 		}
 	})
+}
+
+// Each case creates the savepoint a, writes, uses the name a again, and then rolls back to the first a.
+func TestEndedSavepointDoesNotHideAnEarlierOne(t *testing.T) {
+	t.Parallel()
+	release := func(t *testing.T, _, tx *gorm.DB) {
+		mustExec(t, tx, "SAVEPOINT a")
+		mustExec(t, tx, "RELEASE SAVEPOINT a")
+	}
+	reuses := map[string]func(t *testing.T, db, tx *gorm.DB){
+		"released": release,
+		"released after a store has joined": func(t *testing.T, db, tx *gorm.DB) {
+			readThroughStore(t, db, tx)
+			release(t, db, tx)
+		},
+		"released with an enclosing savepoint": func(t *testing.T, _, tx *gorm.DB) {
+			mustExec(t, tx, "SAVEPOINT b")
+			mustExec(t, tx, "SAVEPOINT a")
+			mustExec(t, tx, "RELEASE SAVEPOINT b")
+		},
+		"rolled back": func(t *testing.T, _, tx *gorm.DB) {
+			mustExec(t, tx, "SAVEPOINT b")
+			mustExec(t, tx, "SAVEPOINT a")
+			mustExec(t, tx, "ROLLBACK TO SAVEPOINT b")
+		},
+		"in a store's transaction": func(t *testing.T, db, tx *gorm.DB) {
+			store := db.WithContext(tx.Statement.Context)
+			assertNoError(t, store.Transaction(func(own *gorm.DB) error { return own.SavePoint("a").Error }))
+			assertNoError(t, writeOrder(tx))
+		},
+	}
+	beginnings := map[string]func(t testing.TB, db, tx *gorm.DB){
+		"alone":         func(testing.TB, *gorm.DB, *gorm.DB) {},
+		"after a store": readThroughStore,
+	}
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for name, reuse := range reuses {
+			if testdb.Of(t).Has(testdb.MySQL) && name != "in a store's transaction" {
+				continue // See TestReleaseUncoversNoSavepointOnMySQL.
+			}
+			for beginning, begin := range beginnings {
+				event := name + ", " + beginning
+				assertNoError(t, enter(db, event, withTransactionHandle(func(tx *gorm.DB) error {
+					begin(t, db, tx)
+					mustExec(t, tx, "SAVEPOINT a")
+					assertNoError(t, insertOrder(tx, event))
+					// A call inside a caller's transaction rejects the function, which must not run either.
+					_ = idempotency.AfterCommit(tx, func(context.Context) { t.Errorf("%s: a discarded function ran", event) })
+					reuse(t, db, tx)
+					return tx.Exec("ROLLBACK TO SAVEPOINT a").Error
+				})))
+				assertOrderCount(t, db, event, 0)
+			}
+		}
+	})
+}
+
+// MySQL removes a savepoint when its name is used again.
+func TestReleaseUncoversNoSavepointOnMySQL(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, enter(db, "e", withTransactionHandle(func(tx *gorm.DB) error {
+			mustExec(t, tx, "SAVEPOINT a")
+			assertNoError(t, writeOrder(tx))
+			mustExec(t, tx, "SAVEPOINT a")
+			mustExec(t, tx, "RELEASE SAVEPOINT a")
+			if tx.Exec("ROLLBACK TO SAVEPOINT a").Error == nil {
+				t.Error("the rollback to a removed savepoint succeeded")
+			}
+			return nil
+		})))
+		assertOrderCount(t, db, "e", 1)
+	}, testdb.MySQL)
+}
+
+// As in plain GORM, the rollback fails. That aborts the transaction only on PostgreSQL.
+func TestDeferredRollbackAfterAReleaseDiscardsNoWrite(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		err := enter(db, "e", withTransactionHandle(func(tx *gorm.DB) error {
+			readThroughStore(t, db, tx)
+			mustExec(t, tx, "SAVEPOINT a")
+			defer tx.Exec("ROLLBACK TO SAVEPOINT a")
+			assertNoError(t, writeOrder(tx))
+			return tx.Exec("RELEASE SAVEPOINT a").Error
+		}))
+		if !testdb.Of(t).Has(testdb.AbortOnError) {
+			requireNoError(t, err)
+			assertOrderCount(t, db, "e", 1)
+			return
+		}
+		if err == nil {
+			t.Error("the delivery succeeded in an aborted transaction")
+		}
+		assertOrderCount(t, db, "e", 0)
+		assertKeyCount(t, db, "s", 0)
+	})
+}
+
+func TestSavepointRemainsIfItsReleaseFails(t *testing.T) {
+	t.Parallel()
+	eachOf(t, []string{"Do", "nested"}, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		ran := false
+		requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+			mustExec(t, tx, "SAVEPOINT enclosing")
+			assertNoError(t, idempotency.AfterCommit(tx, func(context.Context) { ran = true }))
+			mustExec(t, tx, "SAVEPOINT a")
+			assertNoError(t, writeOrder(tx))
+			_ = tx.Exec(invalidInsert).Error
+			requireSQLState(t, tx.Exec("RELEASE SAVEPOINT a").Error, "25P02")
+			mustExec(t, tx, "ROLLBACK TO SAVEPOINT a")
+			return writeOrder(tx)
+		}))
+		assertOrderCount(t, db, "e", 1)
+		if !ran {
+			t.Error("the function from before the savepoint did not run")
+		}
+	}, testdb.AbortOnError)
 }

@@ -22,6 +22,7 @@
 //   - subtx.go has the tree, subtx_pool.go the handles of a subtransaction, and subtx_end.go its commit and rollback.
 //     rollback_hooks.go runs callbacks after a rollback.
 //   - savepoints.go does the bookkeeping for savepoints, and savepoint_sql.go sends their statements.
+//     savepoint_labels.go runs the savepoint statements of the application.
 //   - driver.go, driver_tx.go, rows.go and copy.go implement the database/sql driver. streamed_write.go finishes a
 //     query that may write, once its rows have been read.
 //   - write_queue.go serializes the writing transactions of different goroutines. exclusive.go runs several statements

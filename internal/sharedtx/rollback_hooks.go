@@ -50,12 +50,14 @@ func (s *Subtx) HasSavepoints() bool {
 	return len(s.rollbackLog) > 0
 }
 
-// RecordSavepoint records a savepoint statement that is sent directly to the connection. It ignores other statements.
+// RecordSavepoint records a savepoint statement that has succeeded directly on the connection. It ignores other statements.
 func (s *Subtx) RecordSavepoint(statement string) {
 	verb, name, _ := sqltext.ParseSavepoint(statement)
 	switch verb {
 	case sqltext.VerbSavepoint:
 		s.appendLog(logEntry{savepoint: name})
+	case sqltext.VerbRelease:
+		s.removeLoggedSavepoints(name)
 	case sqltext.VerbRollback:
 		s.runRollbackHooks(name)
 	}
@@ -65,6 +67,19 @@ func (s *Subtx) appendLog(entry logEntry) {
 	s.t.mu.Lock()
 	defer s.t.mu.Unlock()
 	s.rollbackLog = append(s.rollbackLog, entry)
+}
+
+// removeLoggedSavepoints removes the newest savepoint with that name from the log, and the later ones. Their hooks remain.
+func (s *Subtx) removeLoggedSavepoints(name string) {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	for index, entry := range slices.Backward(s.rollbackLog) {
+		if entry.savepoint == name {
+			hooks := slices.DeleteFunc(s.rollbackLog[index:], func(later logEntry) bool { return later.onRollback == nil })
+			s.rollbackLog = s.rollbackLog[:index+len(hooks)]
+			return
+		}
+	}
 }
 
 // passHooksToParent is called when s commits. From then on, only a rollback of the parent can remove its work.

@@ -19,6 +19,8 @@ type savepoints struct {
 type savepoint struct {
 	// label is the owner's name for the savepoint. It is empty unless the owner sent SAVEPOINT itself.
 	label string
+	// labelEnded reports that the owner has released the savepoint, or rolled back to an earlier one.
+	labelEnded bool
 	// owner may roll back to the savepoint. If it is nil, the savepoint can be released.
 	owner *Subtx
 	// writtenBy lists the subtransactions that wrote between this savepoint and the next.
@@ -114,11 +116,49 @@ func (s *savepoints) firstOwnedBy(sub *Subtx) int {
 // hasOwner reports whether sub owns a savepoint.
 func (s *savepoints) hasOwner(sub *Subtx) bool { return s.firstOwnedBy(sub) >= 0 }
 
-// disown gives up all of sub's savepoints.
+// lastLabelled returns the index of sub's innermost savepoint with that label that has not ended, or -1.
+func (s *savepoints) lastLabelled(sub *Subtx, label string) int {
+	for index, point := range slices.Backward(s.stack) {
+		if point.hasLabel(sub, label) && !point.labelEnded {
+			return index
+		}
+	}
+	return -1
+}
+
+// hasEndedLabel reports whether sub has a savepoint with that label that has ended.
+func (s *savepoints) hasEndedLabel(sub *Subtx, label string) bool {
+	return slices.ContainsFunc(s.stack, func(point savepoint) bool { return point.hasLabel(sub, label) && point.labelEnded })
+}
+
+// endLabelsFrom ends the labels of sub's savepoints from index on, so that they hide no earlier ones.
+func (s *savepoints) endLabelsFrom(sub *Subtx, index int) {
+	for i := index; i < len(s.stack); i++ {
+		if s.stack[i].owner == sub {
+			s.stack[i].labelEnded = true
+		}
+	}
+}
+
+// endLabel ends that label on all of sub's savepoints.
+func (s *savepoints) endLabel(sub *Subtx, label string) {
+	for i := range s.stack {
+		if s.stack[i].hasLabel(sub, label) {
+			s.stack[i].labelEnded = true
+		}
+	}
+}
+
+func (point *savepoint) hasLabel(owner *Subtx, label string) bool {
+	return point.owner == owner && point.label == label
+}
+
+// disown gives up all of sub's savepoints. Their labels are removed, because another subtransaction may adopt them.
 func (s *savepoints) disown(sub *Subtx) {
 	for i := range s.stack {
 		if s.stack[i].owner == sub {
 			s.stack[i].owner = nil
+			s.stack[i].label = ""
 		}
 	}
 }

@@ -2,13 +2,11 @@ package sharedtx
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/goroutine"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
@@ -149,63 +147,6 @@ func (s *Subtx) unregister() {
 	t.open = slices.DeleteFunc(t.open, func(other *Subtx) bool { return other == s })
 	t.writers = slices.DeleteFunc(t.writers, func(w writer) bool { return w.tx == s })
 	t.wakeNextWaiter()
-}
-
-// execSavepoint handles a savepoint statement that the application sent on the own handle of s.
-func (s *Subtx) execSavepoint(ctx context.Context, verb, label string) error {
-	switch verb {
-	case sqltext.VerbRollback:
-		return s.rollbackToLabel(ctx, label)
-	case sqltext.VerbRelease:
-		return nil // The savepoint is kept, because a rollback of all of s may need it.
-	}
-	if s.abortCause != nil {
-		return abortedError{cause: store.HideConflict(s.t.Dialect, s.abortCause)}
-	}
-	if err := s.t.setSavepoint(ctx, s, label); err != nil {
-		return err
-	}
-	s.appendLog(logEntry{savepoint: label})
-	return nil
-}
-
-// rollbackToLabel rolls back to the innermost savepoint that the application created on s with that name.
-func (s *Subtx) rollbackToLabel(ctx context.Context, label string) error {
-	t := s.t
-	isOwn := func(author *Subtx) bool { return author.inSavepointScopeOf(s) }
-	for index, point := range slices.Backward(t.savepoints.stack) {
-		if point.owner == s && point.label == label {
-			t.rollbackWritesSince(index, isOwn)
-			s.abortCause = nil
-			s.runRollbackHooks(label)
-			return t.RollbackCause()
-		}
-	}
-	if s != &t.root {
-		return fmt.Errorf("idempotency: savepoint %q does not exist in this transaction", label)
-	}
-	if err := t.rollbackToDirectSavepoint(ctx, label, isOwn); err != nil {
-		return err
-	}
-	s.abortCause = nil
-	s.runRollbackHooks(label)
-	return t.RollbackCause()
-}
-
-// rollbackToDirectSavepoint rolls back to a savepoint that the root created before the transaction was shared. Such a
-// savepoint is not on the stack, and precedes all recorded writes.
-func (t *Transaction) rollbackToDirectSavepoint(ctx context.Context, label string, isOwn func(*Subtx) bool) error {
-	all := slices.Concat(t.savepoints.stack, []savepoint{t.savepoints.base})
-	_, hasForeign := findWrites(all, isOwn)
-	if hasForeign {
-		t.markForeignWritesLost(all, isOwn)
-	}
-	if err := t.execControl(ctx, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
-		return err
-	}
-	t.savepoints.stack = nil
-	t.savepoints.base.writtenBy = nil
-	return nil
 }
 
 // rollbackWritesSince rolls back to the savepoint at index, if isOwn accepts any of the writes that follow it. That also

@@ -1,0 +1,106 @@
+package sharedtx
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+)
+
+// This file runs the application's own savepoint statements. Its name for a savepoint is a label, because the server knows
+// that savepoint by a number. The methods require the connection lock.
+
+// execSavepoint handles a savepoint statement that the application sent on the own handle of s.
+func (s *Subtx) execSavepoint(ctx context.Context, verb, label string) error {
+	if verb == sqltext.VerbRollback {
+		return s.rollbackToLabel(ctx, label)
+	}
+	if s.abortCause != nil {
+		return abortedError{cause: store.HideConflict(s.t.Dialect, s.abortCause)}
+	}
+	if verb == sqltext.VerbRelease {
+		s.releaseLabel(label)
+		return nil
+	}
+	if err := s.t.setSavepoint(ctx, s, label); err != nil {
+		return err
+	}
+	s.appendLog(logEntry{savepoint: label})
+	return nil
+}
+
+// releaseLabel ends the innermost savepoint that the application created on s with that name, and the later ones. They stay
+// on the server, because a rollback of all of s may need them. The release of a direct savepoint has no effect.
+func (s *Subtx) releaseLabel(label string) {
+	t := s.t
+	index := t.savepoints.lastLabelled(s, label)
+	if index < 0 {
+		return
+	}
+	t.savepoints.endLabelsFrom(s, index)
+	s.removeLoggedSavepoints(label)
+
+	replacedEarlierOnes := t.Dialect.Syntax() == sqltext.MySQL // MySQL removes a savepoint when its name is used again.
+	if replacedEarlierOnes {
+		t.savepoints.endLabel(s, label)
+	}
+}
+
+// rollbackToLabel rolls back to the innermost savepoint that the application created on s with that name.
+func (s *Subtx) rollbackToLabel(ctx context.Context, label string) error {
+	t := s.t
+	isOwn := func(author *Subtx) bool { return author.inSavepointScopeOf(s) }
+	index := t.savepoints.lastLabelled(s, label)
+	isRoot := s == &t.root
+	// Only on PostgreSQL does a handler get the real transaction, on which it can create a direct savepoint.
+	mayHideDirectSavepoint := isRoot && t.Dialect.ErrorAbortsTx()
+
+	switch {
+	case index >= 0:
+		t.rollbackWritesSince(index, isOwn)
+		t.savepoints.endLabelsFrom(s, index+1) // The later savepoints remain if there was nothing to roll back.
+	case t.savepoints.hasEndedLabel(s, label) && !mayHideDirectSavepoint:
+		return s.failRollbackToEndedLabel(label)
+	case isRoot:
+		if err := t.rollbackToDirectSavepoint(ctx, label, isOwn); err != nil {
+			return err
+		}
+	default:
+		return unknownSavepointError(label)
+	}
+	s.abortCause = nil
+	s.runRollbackHooks(label)
+	return t.RollbackCause()
+}
+
+// failRollbackToEndedLabel fails the statement as the server would: only PostgreSQL aborts the transaction. On the other
+// databases, correct code may defer a rollback, and ignore its error after a release.
+func (s *Subtx) failRollbackToEndedLabel(label string) error {
+	err := unknownSavepointError(label)
+	if s.t.Dialect.ErrorAbortsTx() && s.abortCause == nil {
+		s.abortCause = err
+	}
+	return err
+}
+
+func unknownSavepointError(label string) error {
+	return fmt.Errorf("idempotency: savepoint %q does not exist in this transaction", label)
+}
+
+// rollbackToDirectSavepoint rolls back to a savepoint that the root created before the transaction was shared. Such a
+// savepoint is not on the stack, and precedes all recorded writes.
+func (t *Transaction) rollbackToDirectSavepoint(ctx context.Context, label string, isOwn func(*Subtx) bool) error {
+	all := slices.Concat(t.savepoints.stack, []savepoint{t.savepoints.base})
+	_, hasForeign := findWrites(all, isOwn)
+	if hasForeign {
+		t.markForeignWritesLost(all, isOwn)
+	}
+	if err := t.execControl(ctx, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
+		return err
+	}
+	t.savepoints.stack = nil
+	t.savepoints.base.writtenBy = nil
+	return nil
+}
