@@ -4,7 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"maps"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -151,4 +153,61 @@ func TestCancelledTransactionOnTheHandlersTxRollsBack(t *testing.T) {
 			})
 		}
 	})
+}
+
+// A store without the handler's context does not notice by itself that the transaction has ended.
+func TestStoreErrorNamesTheEndOfTheTransaction(t *testing.T) {
+	t.Parallel()
+	beginnings := map[string]func(t testing.TB, db, tx *gorm.DB){
+		"first use": func(testing.TB, *gorm.DB, *gorm.DB) {},
+		"later use": readThroughStore,
+	}
+	eachOf(t, []string{"Do", "joined", "nested", "DoBatch"}, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for event, begin := range beginnings {
+			ctx, cancel := context.WithCancel(t.Context())
+			err := enter(db.WithContext(ctx), event, func(tx *gorm.DB) error {
+				begin(t, db, tx)
+				cancel()
+				requirePoolIdle(t, db) // database/sql rolls back in the background.
+				err := writeOrder(db.WithContext(context.WithoutCancel(tx.Statement.Context)))
+				assertNamesEndedTransaction(t, err, "because its context ended")
+				return err
+			})
+			cancel()
+			assertError(t, err, context.Canceled)
+		}
+		assertKeyCount(t, db, "s", 0)
+		assertOrderCount(t, db, "e", 0)
+	})
+}
+
+// Only on PostgreSQL can a handler commit. Its key is then stored, so the error must not blame the context alone.
+func TestStoreErrorNamesTheCommitOfTheHandler(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		err := viaDo(db, "e", func(tx *gorm.DB) error {
+			assertNoError(t, tx.Commit().Error)
+			err := writeOrder(db.WithContext(tx.Statement.Context))
+			assertNamesEndedTransaction(t, err, "called Commit")
+			return err
+		})
+		assertError(t, err, idempotency.ErrOutcomeUnknown)
+		assertKeyCount(t, db, "s", 1)
+	}, testdb.PostgreSQL)
+}
+
+func assertNamesEndedTransaction(t *testing.T, err error, cause string) {
+	t.Helper()
+	assertError(t, err, sql.ErrTxDone)
+	text := fmt.Sprint(err)
+	if !strings.Contains(text, "had already ended") || !strings.Contains(text, cause) {
+		t.Errorf("got %q, want the end of the transaction, and %q", text, cause)
+	}
+	for _, falseCause := range []string{"Rows", "connection was lost", "rolled it back"} {
+		if strings.Contains(text, falseCause) {
+			t.Errorf("got %q, want no mention of %q", text, falseCause)
+		}
+	}
 }

@@ -78,8 +78,8 @@ func (t *Transaction) execControl(ctx context.Context, statement string) error {
 	_, err := t.Conn.ExecContext(ctx, statement)
 	if err != nil {
 		err = store.MarkIfConnectionLost(err)
-		t.markRollbackOnly("a savepoint statement failed; if the connection is busy, "+
-			"check that the handler closes every Rows it opens", err)
+		t.markRollbackOnly("a savepoint statement failed; a context may have ended during an earlier statement; "+
+			"if the connection is busy, check that the handler closes every Rows it opens", err)
 	}
 	return err
 }
