@@ -550,13 +550,23 @@ func (t eventTemplate) newEvent(id string, payload []byte) (event, error) {
 	case payload == nil:
 		e.body = []byte(placeholders.Replace(t.body))
 	case e.header.Get("Content-Type") == formContentType:
-		e.body, err = jsonfile.StripBOM(payload)
+		e.body, err = cleanForm(payload)
 	case t.idField == "":
 		e.body, err = jsonfile.Clean(payload)
 	default:
 		e.body, e.replacedID, err = t.withID(payload, e.id)
 	}
 	return e, err
+}
+
+// cleanForm returns a form without the final line breaks that an editor adds, which would be part of its last value. A form
+// encodes its own line breaks as %0A. A provider that sends forms can also send JSON, which keeps them.
+func cleanForm(payload []byte) ([]byte, error) {
+	body, err := jsonfile.StripBOM(payload)
+	if err != nil || json.Valid(body) {
+		return body, err
+	}
+	return bytes.TrimRight(body, "\r\n"), nil
 }
 
 // newPlaceholders returns the replacer that fills in a template for an event ID.

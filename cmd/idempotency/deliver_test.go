@@ -220,6 +220,16 @@ func TestDeliverSendsThePayloadUnchanged(t *testing.T) {
 	}
 }
 
+func TestDeliverOmitsTheFinalLineBreakOfAForm(t *testing.T) {
+	t.Parallel()
+	const form = "Body=a%0A&SmsStatus=received"
+	for _, file := range []string{form, form + "\n", form + "\n\n", "\ufeff" + form + "\r\n"} {
+		if got := captureDelivery(t, "--sender", "twilio", "--body", payloadFile(t, file)); got.body != form {
+			t.Errorf("%q: got body %q, want %q", file, got.body, form)
+		}
+	}
+}
+
 func TestDeliverSetsHeaders(t *testing.T) {
 	t.Parallel()
 	got := captureDelivery(t, "--sender", "github", "--body", payloadFile(t, "{}"), "-H", "X-GitHub-Event : push", "-H", "Host: shop.test")
