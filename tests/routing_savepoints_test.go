@@ -2,6 +2,7 @@ package tests
 
 import (
 	"context"
+	"errors"
 	"testing"
 
 	"gorm.io/gorm"
@@ -51,6 +52,70 @@ func TestHandlerContinuesAfterANestedTransactionHasFailed(t *testing.T) {
 				return insertOrder(tx, event)
 			}))
 			assertOrderCount(t, db, event, 1)
+		}
+	})
+}
+
+// On PostgreSQL, the second nested transaction cannot create its savepoint. GORM ignores that, and later rolls back to it.
+func TestHandlerContinuesAfterATransactionBeganDespiteAnError(t *testing.T) {
+	t.Parallel()
+	const (
+		beforeTheSavepoint = "before the savepoint"
+		beforeTheError     = "before the error"
+		afterTheError      = "after the error"
+	)
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for _, event := range []string{beforeTheSavepoint, beforeTheError, afterTheError} {
+			// From the first call of Scan on, the statements on tx no longer go directly to the server.
+			scanAt := func(tx *gorm.DB, position string) {
+				if position == event {
+					_ = tx.Raw("SELECT 1").Scan(new(int))
+				}
+			}
+			assertNoError(t, enter(db, event, func(tx *gorm.DB) error {
+				scanAt(tx, beforeTheSavepoint)
+				_ = tx.Transaction(func(nested *gorm.DB) error {
+					scanAt(nested, beforeTheError)
+					assertNoError(t, insertOrder(nested, event))
+					err := nested.Exec(invalidInsert).Error
+					return errors.Join(err, nested.Transaction(func(inner *gorm.DB) error {
+						scanAt(inner, afterTheError)
+						return insertOrder(inner, event)
+					}))
+				})
+				return insertOrder(tx, event)
+			}))
+			assertOrderCount(t, db, event, 1)
+		}
+	})
+}
+
+// GORM's driver for PostgreSQL discards the error of RollbackTo, so the write would otherwise commit unnoticed.
+func TestRollbackToAnUnknownSavepointFailsAStandaloneDelivery(t *testing.T) {
+	t.Parallel()
+	beginnings := map[string]func(t testing.TB, db, tx *gorm.DB){
+		"alone":         func(testing.TB, *gorm.DB, *gorm.DB) {},
+		"after a store": readThroughStore,
+		"after a savepoint": func(t testing.TB, db, tx *gorm.DB) {
+			readThroughStore(t, db, tx)
+			mustExec(t, tx, "SAVEPOINT a")
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for event, begin := range beginnings {
+			err := viaDo(db, event, func(tx *gorm.DB) error {
+				begin(t, db, tx)
+				assertNoError(t, insertOrder(tx, event))
+				_ = tx.Exec("ROLLBACK TO SAVEPOINT missing")
+				return nil
+			})
+			if err == nil || errors.Is(err, idempotency.ErrOutcomeUnknown) {
+				t.Errorf("%s: got error %v, want a rollback", event, err)
+			}
+			assertOrderCount(t, db, event, 0)
+			assertNoKey(t, db, "s", event)
 		}
 	})
 }

@@ -69,6 +69,12 @@ func (s *Subtx) appendLog(entry logEntry) {
 	s.rollbackLog = append(s.rollbackLog, entry)
 }
 
+func (s *Subtx) hasLoggedSavepoint(name string) bool {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	return slices.ContainsFunc(s.rollbackLog, func(entry logEntry) bool { return entry.savepoint == name })
+}
+
 // removeLoggedSavepoints removes the newest savepoint with that name from the log, and the later ones. Their hooks remain.
 func (s *Subtx) removeLoggedSavepoints(name string) {
 	s.t.mu.Lock()

@@ -53,26 +53,39 @@ func (s *Subtx) rollbackToLabel(ctx context.Context, label string) error {
 	t := s.t
 	isOwn := func(author *Subtx) bool { return author.inSavepointScopeOf(s) }
 	index := t.savepoints.lastLabelled(s, label)
-	isRoot := s == &t.root
-	// Only on PostgreSQL does a handler get the real transaction, on which it can create a direct savepoint.
-	mayHideDirectSavepoint := isRoot && t.Dialect.ErrorAbortsTx()
 
 	switch {
 	case index >= 0:
 		t.rollbackWritesSince(index, isOwn)
 		t.savepoints.endLabelsFrom(s, index+1) // The later savepoints remain if there was nothing to roll back.
-	case t.savepoints.hasEndedLabel(s, label) && !mayHideDirectSavepoint:
-		return s.failRollbackToEndedLabel(label)
-	case isRoot:
+	case s.mayHaveDirectSavepoint(label):
 		if err := t.rollbackToDirectSavepoint(ctx, label, isOwn); err != nil {
 			return err
 		}
+	case t.savepoints.hasEndedLabel(s, label):
+		return s.failRollbackToEndedLabel(label)
 	default:
 		return unknownSavepointError(label)
 	}
 	s.abortCause = nil
 	s.runRollbackHooks(label)
 	return t.RollbackCause()
+}
+
+// mayHaveDirectSavepoint reports whether to ask the server for a savepoint that is not on the stack. A wrong request can make
+// the transaction rollback-only.
+func (s *Subtx) mayHaveDirectSavepoint(label string) bool {
+	t := s.t
+	if s != &t.root {
+		return false
+	}
+	handlerHasRealTx := t.Dialect.ErrorAbortsTx() // Only on PostgreSQL do the handler's statements bypass the driver.
+	if handlerHasRealTx && s.hasLoggedSavepoint(label) {
+		return true
+	}
+	// The log lacks a savepoint that was created without GORM. It also lacks one that has ended, and one that an aborted
+	// transaction has rejected, to which GORM rolls back nevertheless.
+	return !t.savepoints.hasEndedLabel(s, label) && s.abortCause == nil
 }
 
 // failRollbackToEndedLabel fails the statement as the server would: only PostgreSQL aborts the transaction. On the other
@@ -97,7 +110,7 @@ func (t *Transaction) rollbackToDirectSavepoint(ctx context.Context, label strin
 	if hasForeign {
 		t.markForeignWritesLost(all, isOwn)
 	}
-	if err := t.execControl(ctx, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
+	if err := t.execControl(ctx, &t.root, "ROLLBACK TO SAVEPOINT "+t.Dialect.QuoteIdent(label)); err != nil {
 		return err
 	}
 	t.savepoints.stack = nil

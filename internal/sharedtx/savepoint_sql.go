@@ -34,7 +34,7 @@ func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx, label stri
 			return err
 		}
 	}
-	if err := t.execControl(ctx, statement); err != nil {
+	if err := t.execControl(ctx, owner, statement); err != nil {
 		return err
 	}
 	t.savepoints.recordRelease(depth)
@@ -48,7 +48,7 @@ func (t *Transaction) releaseUnowned(ctx context.Context) error {
 	if depth == len(t.savepoints.stack) {
 		return nil
 	}
-	if err := t.execControl(ctx, ReleaseSavepoint(depth+1)); err != nil {
+	if err := t.execControl(ctx, nil, ReleaseSavepoint(depth+1)); err != nil {
 		return err
 	}
 	t.savepoints.recordRelease(depth)
@@ -57,7 +57,7 @@ func (t *Transaction) releaseUnowned(ctx context.Context) error {
 
 // rollbackTo rolls back to the savepoint at index, which remains on the stack.
 func (t *Transaction) rollbackTo(index int) {
-	if err := t.execControl(context.Background(), RollbackToSavepoint(index+1)); err != nil {
+	if err := t.execControl(context.Background(), nil, RollbackToSavepoint(index+1)); err != nil {
 		return // execControl has marked the transaction rollback-only.
 	}
 	// Direct statements do not take the connection lock, so one may have written after the savepoint.
@@ -67,15 +67,21 @@ func (t *Transaction) rollbackTo(index int) {
 	t.savepoints.recordRollback(index)
 }
 
-// execControl sends a savepoint statement. It ignores the cancellation of ctx, because cancelled work must still be
-// rolled back. A failure marks the transaction rollback-only: work that is assumed to be done did not run, or work
-// cannot be rolled back.
+// execControl sends a savepoint statement for sub, which is nil if no subtransaction has asked for it. It ignores the
+// cancellation of ctx, because cancelled work must still be rolled back. A failure normally marks the transaction
+// rollback-only: work that is assumed to be done did not run, or work cannot be rolled back.
 //
 // GORM's savepoint methods are not an alternative, because its PostgreSQL driver discards their errors.
-func (t *Transaction) execControl(ctx context.Context, statement string) error {
+func (t *Transaction) execControl(ctx context.Context, sub *Subtx, statement string) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), internalTimeout)
 	defer cancel()
 	_, err := t.Conn.ExecContext(ctx, statement)
+
+	// As after the root's other errors, the server then prevents the commit, until a rollback to a direct savepoint.
+	abortedOnServer := t.Dialect.ErrorAbortsTx() && t.Dialect.IsFromServer(err)
+	if abortedOnServer && sub != nil && sub.isUnprotectedRoot() {
+		return err
+	}
 	if err != nil {
 		err = store.MarkIfConnectionLost(err)
 		t.markRollbackOnly("a savepoint statement failed; a context may have ended during an earlier statement; "+
