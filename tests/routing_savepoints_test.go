@@ -3,6 +3,7 @@ package tests
 import (
 	"context"
 	"errors"
+	"net/http"
 	"testing"
 
 	"gorm.io/gorm"
@@ -239,5 +240,75 @@ func TestSavepointRemainsIfItsReleaseFails(t *testing.T) {
 		if !ran {
 			t.Error("the function from before the savepoint did not run")
 		}
+	}, testdb.AbortOnError)
+}
+
+// The library cannot follow every savepoint that is sent together with other statements, or without GORM.
+func TestRollbackToAnUnusualSavepointKeepsTheEarlierResponse(t *testing.T) {
+	t.Parallel()
+	rawSavepoint := func(t *testing.T, tx *gorm.DB) {
+		_, err := tx.Statement.ConnPool.ExecContext(t.Context(), "SAVEPOINT a")
+		assertNoError(t, err)
+	}
+	savepoints := map[string]func(t *testing.T, tx *gorm.DB){
+		"before a failed statement": func(_ *testing.T, tx *gorm.DB) { _ = tx.Exec("SAVEPOINT a; " + invalidInsert) },
+		"after a release": func(t *testing.T, tx *gorm.DB) {
+			mustExec(t, tx, "SAVEPOINT a")
+			mustExec(t, tx, "RELEASE a; SAVEPOINT a")
+		},
+		"without GORM, after a release": func(t *testing.T, tx *gorm.DB) {
+			mustExec(t, tx, "SAVEPOINT a")
+			mustExec(t, tx, "RELEASE a")
+			rawSavepoint(t, tx)
+		},
+		"without GORM, before a release": func(t *testing.T, tx *gorm.DB) {
+			rawSavepoint(t, tx)
+			assertNoError(t, tx.Raw("SELECT 1").Scan(new(int)).Error)
+			mustExec(t, tx, "SAVEPOINT a")
+			mustExec(t, tx, "RELEASE a")
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for event, createSavepoint := range savepoints {
+			ran := false
+			result, err := idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
+				assertNoError(t, idempotency.AfterCommit(tx, func(context.Context) { ran = true }))
+				assertNoError(t, idempotency.Respond(tx, http.StatusCreated, nil))
+				createSavepoint(t, tx)
+				return tx.Exec("ROLLBACK TO a").Error
+			})
+			if err != nil || result.Status != http.StatusCreated || !ran {
+				t.Errorf("%s: got %+v and error %v, and the function ran: %t; want status 201, and true", event, result, err, ran)
+			}
+		}
+	}, testdb.PostgreSQL)
+}
+
+// The inner call takes over the savepoint of the store's read. Its rollback ends the abort on the server.
+func TestFailedInnerCallDoesNotHideAnEarlierError(t *testing.T) {
+	t.Parallel()
+	ignoreBothErrors := func(t *testing.T, db, tx *gorm.DB) {
+		assertNoError(t, writeOrder(tx))
+		readThroughStore(t, db, tx)
+		_ = tx.Exec(invalidInsert)
+		_ = viaDo(tx, "inner", writeOrder)
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		requireRolledBack(t, db, viaDo(db, "e", func(tx *gorm.DB) error {
+			ignoreBothErrors(t, db, tx)
+			return nil
+		}))
+
+		requireNoError(t, viaDo(db, "recovers", func(tx *gorm.DB) error {
+			_ = tx.Transaction(func(nested *gorm.DB) error {
+				ignoreBothErrors(t, db, nested)
+				return errRollback
+			})
+			return insertOrder(tx, "recovers")
+		}))
+		assertOrderCount(t, db, "recovers", 1)
+		assertNoKey(t, db, "s", "inner")
 	}, testdb.AbortOnError)
 }

@@ -7,10 +7,12 @@ import (
 )
 
 // logEntry is an entry of a subtransaction's rollback log, which lists its savepoints and rollback hooks in order.
-// Exactly one field is set.
+// Either savepoint or onRollback is set.
 type logEntry struct {
 	// savepoint is the name of a savepoint that was created on the subtransaction's own handle.
 	savepoint string
+	// released reports that the savepoint was released. It has no meaning for a hook.
+	released bool
 	// onRollback is called if the subtransaction is rolled back past this entry.
 	onRollback func()
 }
@@ -50,42 +52,66 @@ func (s *Subtx) HasSavepoints() bool {
 	return len(s.rollbackLog) > 0
 }
 
-// RecordSavepoint records a savepoint statement that has succeeded directly on the connection. It ignores other statements.
+// RecordSavepoint records a SAVEPOINT or ROLLBACK TO that is sent directly to the connection. It ignores other statements.
 func (s *Subtx) RecordSavepoint(statement string) {
 	verb, name, _ := sqltext.ParseSavepoint(statement)
 	switch verb {
 	case sqltext.VerbSavepoint:
 		s.appendLog(logEntry{savepoint: name})
-	case sqltext.VerbRelease:
-		s.removeLoggedSavepoints(name)
 	case sqltext.VerbRollback:
 		s.runRollbackHooks(name)
 	}
+}
+
+// RecordRelease records a RELEASE that was sent directly to the connection, and has succeeded. It ignores other statements.
+func (s *Subtx) RecordRelease(statement string) {
+	verb, name, isSavepoint := sqltext.ParseSavepoint(statement)
+	if isSavepoint && verb == sqltext.VerbRelease {
+		s.logRelease(name)
+	}
+}
+
+// logRelease marks the newest open savepoint with that name as released, and the later ones. Their hooks remain.
+func (s *Subtx) logRelease(name string) {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	index, isOpen := s.findLogged(name)
+	if !isOpen {
+		return
+	}
+	for i := index; i < len(s.rollbackLog); i++ {
+		s.rollbackLog[i].released = true
+	}
+}
+
+// hasLoggedSavepoint reports whether the log has an open savepoint with that name.
+func (s *Subtx) hasLoggedSavepoint(name string) bool {
+	s.t.mu.Lock()
+	defer s.t.mu.Unlock()
+	_, isOpen := s.findLogged(name)
+	return isOpen
+}
+
+// findLogged returns the index of the newest open savepoint with that name. If there is none, it returns that of the newest
+// released one, or -1. It requires Transaction.mu.
+func (s *Subtx) findLogged(name string) (index int, isOpen bool) {
+	index = -1
+	for i, entry := range slices.Backward(s.rollbackLog) {
+		if entry.savepoint != name {
+			continue
+		}
+		if !entry.released {
+			return i, true
+		}
+		index = max(index, i)
+	}
+	return index, false
 }
 
 func (s *Subtx) appendLog(entry logEntry) {
 	s.t.mu.Lock()
 	defer s.t.mu.Unlock()
 	s.rollbackLog = append(s.rollbackLog, entry)
-}
-
-func (s *Subtx) hasLoggedSavepoint(name string) bool {
-	s.t.mu.Lock()
-	defer s.t.mu.Unlock()
-	return slices.ContainsFunc(s.rollbackLog, func(entry logEntry) bool { return entry.savepoint == name })
-}
-
-// removeLoggedSavepoints removes the newest savepoint with that name from the log, and the later ones. Their hooks remain.
-func (s *Subtx) removeLoggedSavepoints(name string) {
-	s.t.mu.Lock()
-	defer s.t.mu.Unlock()
-	for index, entry := range slices.Backward(s.rollbackLog) {
-		if entry.savepoint == name {
-			hooks := slices.DeleteFunc(s.rollbackLog[index:], func(later logEntry) bool { return later.onRollback == nil })
-			s.rollbackLog = s.rollbackLog[:index+len(hooks)]
-			return
-		}
-	}
 }
 
 // passHooksToParent is called when s commits. From then on, only a rollback of the parent can remove its work.
@@ -108,17 +134,15 @@ func (s *Subtx) runRollbackHooks(savepoint string) {
 	}
 }
 
-// truncateLog removes and returns the entries after the newest savepoint with that name. It removes all entries if the
-// name is fromBeginning or unknown.
+// truncateLog removes and returns the entries after the savepoint with that name. It removes all entries if the name is
+// fromBeginning or unknown. A released savepoint keeps the earlier hooks too, because its name may have been used again without GORM.
 func (s *Subtx) truncateLog(savepoint string) []logEntry {
 	s.t.mu.Lock()
 	defer s.t.mu.Unlock()
 	length := 0
 	if savepoint != fromBeginning {
-		length = len(s.rollbackLog)
-		for length > 0 && s.rollbackLog[length-1].savepoint != savepoint {
-			length--
-		}
+		index, _ := s.findLogged(savepoint)
+		length = index + 1
 	}
 	removed := s.rollbackLog[length:]
 	s.rollbackLog = slices.Clip(s.rollbackLog[:length]) // A later append must not overwrite removed.

@@ -40,7 +40,7 @@ func (s *Subtx) releaseLabel(label string) {
 		return
 	}
 	t.savepoints.endLabelsFrom(s, index)
-	s.removeLoggedSavepoints(label)
+	s.logRelease(label)
 
 	replacedEarlierOnes := t.Dialect.Syntax() == sqltext.MySQL // MySQL removes a savepoint when its name is used again.
 	if replacedEarlierOnes {
@@ -79,13 +79,11 @@ func (s *Subtx) mayHaveDirectSavepoint(label string) bool {
 	if s != &t.root {
 		return false
 	}
-	handlerHasRealTx := t.Dialect.ErrorAbortsTx() // Only on PostgreSQL do the handler's statements bypass the driver.
-	if handlerHasRealTx && s.hasLoggedSavepoint(label) {
-		return true
+	if !t.Dialect.ErrorAbortsTx() {
+		return !t.savepoints.hasEndedLabel(s, label) // Only on PostgreSQL does a handler's savepoint bypass the driver.
 	}
-	// The log lacks a savepoint that was created without GORM. It also lacks one that has ended, and one that an aborted
-	// transaction has rejected, to which GORM rolls back nevertheless.
-	return !t.savepoints.hasEndedLabel(s, label) && s.abortCause == nil
+	// An aborted transaction rejects SAVEPOINT. GORM ignores that, and later rolls back to the missing savepoint.
+	return s.abortCause == nil || s.hasLoggedSavepoint(label)
 }
 
 // failRollbackToEndedLabel fails the statement as the server would: only PostgreSQL aborts the transaction. On the other

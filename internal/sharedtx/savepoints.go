@@ -116,6 +116,12 @@ func (s *savepoints) firstOwnedBy(sub *Subtx) int {
 // hasOwner reports whether sub owns a savepoint.
 func (s *savepoints) hasOwner(sub *Subtx) bool { return s.firstOwnedBy(sub) >= 0 }
 
+// hasWriteOf reports whether sub or one of its descendants has written since the first savepoint.
+func (s *savepoints) hasWriteOf(sub *Subtx) bool {
+	hasOwn, _ := findWrites(s.stack, func(author *Subtx) bool { return author.Within(sub) })
+	return hasOwn
+}
+
 // lastLabelled returns the index of sub's innermost savepoint with that label that has not ended, or -1.
 func (s *savepoints) lastLabelled(sub *Subtx, label string) int {
 	for index, point := range slices.Backward(s.stack) {
