@@ -210,6 +210,17 @@ var partialFailures = map[string]struct {
 			return nil
 		},
 	},
+	"store between an error and its rollback": {
+		needs: testdb.AbortOnError,
+		err:   "return it before you call a store",
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			_ = tx.Transaction(func(nested *gorm.DB) error {
+				return errors.Join(nested.Exec(invalidInsert).Error, db.Find(&[]order{}).Error)
+			})
+			return nil
+		},
+	},
 	"error of the handler's tx, after a savepoint": {
 		needs: testdb.AbortOnError,
 		err:   "aborted by an earlier error",

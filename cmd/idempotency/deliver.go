@@ -62,6 +62,7 @@ A replayed error response, such as a 404, passes with a note on standard error.
 Each run uses a new event ID, which also replaces the ID in a --body file. Other
 IDs in the file stay the same, so a second run may violate a unique constraint.
 With --keep-id or --id, a second run gets only replays.
+For Twilio, write a form URL-encoded, on one line. Its line break is not sent.
 
 Whatever you omit comes from a sample event, including the event type header of
 GitHub, GitLab and Shopify. The command warns before it sends a sample payload

@@ -7,6 +7,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
+// reasonSavepointFailed is a reason for markRollbackOnly.
+const reasonSavepointFailed = "a savepoint statement failed; a context may have ended during an earlier statement; " +
+	"if the connection is busy, check that the handler closes every Rows it opens"
+
 // Savepoint returns the statement that creates one of the library's savepoints. They are numbered from 1: with a common
 // name, overlapping savepoints would roll each other back.
 func Savepoint(number int) string { return "SAVEPOINT " + savepointName(number) }
@@ -84,8 +88,11 @@ func (t *Transaction) execControl(ctx context.Context, sub *Subtx, statement str
 	}
 	if err != nil {
 		err = store.MarkIfConnectionLost(err)
-		t.markRollbackOnly("a savepoint statement failed; a context may have ended during an earlier statement; "+
-			"if the connection is busy, check that the handler closes every Rows it opens", err)
+		reason := reasonSavepointFailed
+		if t.Dialect.IsTxAborted(err) {
+			reason = reasonAbortedEarlier
+		}
+		t.markRollbackOnly(reason, err)
 	}
 	return err
 }

@@ -174,7 +174,8 @@ func (t *Transaction) markForeignWritesLost(points []savepoint, isOwn func(*Subt
 			}
 			if line := gormconn.Line(author.firstWriteCallers); line != "" {
 				t.markRollbackOnly(reasonForeignWritesLost+", at "+line+
-					"; use a context from idempotency.WithoutScope for writes that must survive a rollback", nil)
+					"; make that write through the transaction's own handle, or outside that transaction; "+
+					"use a context from idempotency.WithoutScope only for writes that must survive a failed delivery", nil)
 				return
 			}
 		}
