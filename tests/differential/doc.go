@@ -8,6 +8,21 @@
 //	go test ./tests/differential -programs 20000      # more programs
 //	go test ./tests/differential -seed 7 -programs 1  # one program
 //
+// # Reading a failure
+//
+// The report has the smallest program, and the first fact that differs. Crate 1 exists when a program starts, and the number in
+// a call of do is the event's ID. To debug the program, paste it into this test, with the settings that the report names:
+//
+//	func TestPasted(t *testing.T) {
+//		testdb.Each(t, func(t *testing.T) {
+//			tb := newTables(t)
+//			tb.reset()
+//			db := tb.withPlugin(settings{})
+//			// The program goes here.
+//			t.Log(tb.readState(pluginKeysQuery))
+//		})
+//	}
+//
 // # Files
 //
 //   - rules_test.go says what must agree, and names every exception. Read it first.
@@ -19,8 +34,8 @@
 //
 // # Extending the test
 //
-// To try another GORM call, add it to the list statements in operations_test.go. If the test then finds a difference that is
-// not to be fixed, add a rule that names it to knownDifferences.
+// To try another GORM call, add an operation to the variable statements in operations_test.go. If the test then finds a difference
+// that is not to be fixed, add a rule that names it to knownDifferences.
 //
 // A program runs on one goroutine, and no context ends while it runs. A batch has one event.
 package differential

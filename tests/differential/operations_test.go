@@ -11,7 +11,8 @@ import (
 
 // operation is a call that a program can make.
 type operation struct {
-	// code is run as a Go expression of type error. It can use $db, $id, $key, $savepoint and $body.
+	// code is only printed, and must do the same as run. It is a Go expression of type error, which can use $db, $id, $key,
+	// $savepoint and $body.
 	code string
 	run  func(c *call) error
 

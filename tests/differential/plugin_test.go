@@ -12,6 +12,8 @@ import (
 
 const source = "s"
 
+const pluginKeysQuery = "SELECT event_id, COALESCE(response_status, 200) AS status FROM idempotency_keys ORDER BY event_id"
+
 // hangTimeout ends a program that waits for a second connection, so that the test can print it.
 const hangTimeout = time.Minute
 
@@ -41,7 +43,7 @@ func runInHandler(tb *tables, p program) outcome {
 		o.deliveryErr, o.callerErr = inCallersTransaction(db, func(tx *gorm.DB) error { return do(tx, outermostEvent, handler) })
 	}
 	o.steps = e.steps
-	o.state = tb.readState("SELECT event_id, COALESCE(response_status, 200) AS status FROM idempotency_keys ORDER BY event_id")
+	o.state = tb.readState(pluginKeysQuery)
 	o.state.callbacks = side.callbacks
 	return o
 }

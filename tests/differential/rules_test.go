@@ -63,7 +63,7 @@ func (r stepResult) String() string {
 }
 
 func (s state) String() string {
-	return fmt.Sprintf("keys %v, crates %v, labels %v, notes %v, callbacks %v", s.keys, s.crates, s.labels, s.notes, s.callbacks)
+	return fmt.Sprintf("keys %+v, crates %v, labels %+v, notes %v, callbacks %v", s.keys, s.crates, s.labels, s.notes, s.callbacks)
 }
 
 // errorFact returns an error's text, except for the errors that the library reports in its own words.

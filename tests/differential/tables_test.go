@@ -36,7 +36,7 @@ func callHook(hook func(tx *gorm.DB) error, tx *gorm.DB) error {
 	return recovered(func() error { return hook(tx) })
 }
 
-func (c crate) String() string { return fmt.Sprintf("{%d %d %v}", c.ID, c.N, c.Labels) }
+func (c crate) String() string { return fmt.Sprintf("{ID:%d N:%d Labels:%+v}", c.ID, c.N, c.Labels) }
 
 // label is an association of a crate. Its N must not be negative.
 type label struct {
