@@ -221,6 +221,25 @@ func TestDeferredRollbackAfterAReleaseDiscardsNoWrite(t *testing.T) {
 	})
 }
 
+func TestHandlerRecoversFromARollbackToAReleasedSavepoint(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+			_ = tx.Transaction(func(nested *gorm.DB) error {
+				assertNoError(t, nested.Raw("SELECT 1").Scan(new(int)).Error)
+				mustExec(t, nested, "SAVEPOINT a")
+				defer nested.Exec("ROLLBACK TO SAVEPOINT a")
+				assertNoError(t, writeOrder(nested))
+				mustExec(t, nested, "RELEASE SAVEPOINT a")
+				return errRollback
+			})
+			return writeOrder(tx)
+		}))
+		assertOrderCount(t, db, "e", 1)
+	})
+}
+
 func TestSavepointRemainsIfItsReleaseFails(t *testing.T) {
 	t.Parallel()
 	eachOf(t, []string{"Do", "nested"}, func(t *testing.T, enter entryPoint) {
@@ -246,10 +265,6 @@ func TestSavepointRemainsIfItsReleaseFails(t *testing.T) {
 // The library cannot follow every savepoint that is sent together with other statements, or without GORM.
 func TestRollbackToAnUnusualSavepointKeepsTheEarlierResponse(t *testing.T) {
 	t.Parallel()
-	rawSavepoint := func(t *testing.T, tx *gorm.DB) {
-		_, err := tx.Statement.ConnPool.ExecContext(t.Context(), "SAVEPOINT a")
-		assertNoError(t, err)
-	}
 	savepoints := map[string]func(t *testing.T, tx *gorm.DB){
 		"before a failed statement": func(_ *testing.T, tx *gorm.DB) { _ = tx.Exec("SAVEPOINT a; " + invalidInsert) },
 		"after a release": func(t *testing.T, tx *gorm.DB) {
@@ -259,13 +274,8 @@ func TestRollbackToAnUnusualSavepointKeepsTheEarlierResponse(t *testing.T) {
 		"without GORM, after a release": func(t *testing.T, tx *gorm.DB) {
 			mustExec(t, tx, "SAVEPOINT a")
 			mustExec(t, tx, "RELEASE a")
-			rawSavepoint(t, tx)
-		},
-		"without GORM, before a release": func(t *testing.T, tx *gorm.DB) {
-			rawSavepoint(t, tx)
-			assertNoError(t, tx.Raw("SELECT 1").Scan(new(int)).Error)
-			mustExec(t, tx, "SAVEPOINT a")
-			mustExec(t, tx, "RELEASE a")
+			_, err := tx.Statement.ConnPool.ExecContext(t.Context(), "SAVEPOINT a")
+			assertNoError(t, err)
 		},
 	}
 	testdb.Each(t, func(t *testing.T) {

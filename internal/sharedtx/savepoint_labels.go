@@ -79,11 +79,13 @@ func (s *Subtx) mayHaveDirectSavepoint(label string) bool {
 	if s != &t.root {
 		return false
 	}
-	if !t.Dialect.ErrorAbortsTx() {
-		return !t.savepoints.hasEndedLabel(s, label) // Only on PostgreSQL does a handler's savepoint bypass the driver.
+	handlerHasRealTx := t.Dialect.ErrorAbortsTx() // Only on PostgreSQL do the handler's statements bypass the driver.
+	if handlerHasRealTx && s.hasLoggedSavepoint(label) {
+		return true
 	}
-	// An aborted transaction rejects SAVEPOINT. GORM ignores that, and later rolls back to the missing savepoint.
-	return s.abortCause == nil || s.hasLoggedSavepoint(label)
+	// The log lacks a savepoint that was created without GORM. It also lacks one that has ended, and one that an aborted
+	// transaction has rejected, to which GORM rolls back nevertheless.
+	return !t.savepoints.hasEndedLabel(s, label) && s.abortCause == nil
 }
 
 // failRollbackToEndedLabel fails the statement as the server would: only PostgreSQL aborts the transaction. On the other
