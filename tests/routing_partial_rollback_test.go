@@ -301,6 +301,14 @@ var partialFailures = map[string]struct {
 			return nil
 		},
 	},
+	"rollback on tx across a store's write": {
+		err: "make that write through the transaction's own handle",
+		handler: func(t *testing.T, db, tx *gorm.DB) error {
+			t.Helper()
+			_ = tx.Transaction(func(nested *gorm.DB) error { return errors.Join(writeOrder(nested), writeOrder(db), errRollback) })
+			return nil
+		},
+	},
 	"rollback across another handle's write, after many writes": {
 		err: "discarded writes made through other handles",
 		handler: func(t *testing.T, db, _ *gorm.DB) error {

@@ -158,7 +158,7 @@ func TestEndedSavepointDoesNotHideAnEarlierOne(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		for name, reuse := range reuses {
 			if testdb.Of(t).Has(testdb.MySQL) && name != "in a store's transaction" {
-				continue // See TestReleaseUncoversNoSavepointOnMySQL.
+				continue // See TestEndedSavepointUncoversNoEarlierOneOnMySQL.
 			}
 			for beginning, begin := range beginnings {
 				event := name + ", " + beginning
@@ -178,21 +178,29 @@ func TestEndedSavepointDoesNotHideAnEarlierOne(t *testing.T) {
 }
 
 // MySQL removes a savepoint when its name is used again.
-func TestReleaseUncoversNoSavepointOnMySQL(t *testing.T) {
+func TestEndedSavepointUncoversNoEarlierOneOnMySQL(t *testing.T) {
 	t.Parallel()
+	reuses := map[string][]string{
+		"released":                             {"SAVEPOINT a", "RELEASE SAVEPOINT a"},
+		"released with an enclosing savepoint": {"SAVEPOINT b", "SAVEPOINT a", "RELEASE SAVEPOINT b"},
+		"rolled back":                          {"SAVEPOINT b", "SAVEPOINT a", "ROLLBACK TO SAVEPOINT b"},
+	}
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
-		requireNoError(t, enter(db, "e", withTransactionHandle(func(tx *gorm.DB) error {
-			mustExec(t, tx, "SAVEPOINT a")
-			assertNoError(t, writeOrder(tx))
-			mustExec(t, tx, "SAVEPOINT a")
-			mustExec(t, tx, "RELEASE SAVEPOINT a")
-			if tx.Exec("ROLLBACK TO SAVEPOINT a").Error == nil {
-				t.Error("the rollback to a removed savepoint succeeded")
-			}
-			return nil
-		})))
-		assertOrderCount(t, db, "e", 1)
+		for event, statements := range reuses {
+			assertNoError(t, enter(db, event, withTransactionHandle(func(tx *gorm.DB) error {
+				mustExec(t, tx, "SAVEPOINT a")
+				assertNoError(t, insertOrder(tx, event))
+				for _, statement := range statements {
+					mustExec(t, tx, statement)
+				}
+				if tx.Exec("ROLLBACK TO SAVEPOINT a").Error == nil {
+					t.Errorf("%s: the rollback to a removed savepoint succeeded", event)
+				}
+				return nil
+			})))
+			assertOrderCount(t, db, event, 1)
+		}
 	}, testdb.MySQL)
 }
 

@@ -34,17 +34,28 @@ func (s *Subtx) execSavepoint(ctx context.Context, verb, label string) error {
 // releaseLabel ends the innermost savepoint that the application created on s with that name, and the later ones. They stay
 // on the server, because a rollback of all of s may need them. The release of a direct savepoint has no effect.
 func (s *Subtx) releaseLabel(label string) {
-	t := s.t
-	index := t.savepoints.lastLabelled(s, label)
+	index := s.t.savepoints.lastLabelled(s, label)
 	if index < 0 {
 		return
 	}
-	t.savepoints.endLabelsFrom(s, index)
+	s.endLabelsFrom(index)
 	s.logRelease(label)
+}
 
-	replacedEarlierOnes := t.Dialect.Syntax() == sqltext.MySQL // MySQL removes a savepoint when its name is used again.
-	if replacedEarlierOnes {
-		t.savepoints.endLabel(s, label)
+// endLabelsFrom ends the labels of the savepoints of s from index on. That uncovers earlier savepoints of the same names,
+// except on MySQL, which removes a savepoint when its name is used again.
+func (s *Subtx) endLabelsFrom(index int) {
+	points := &s.t.savepoints
+	replacesSavepoints := s.t.Dialect.Syntax() == sqltext.MySQL
+	for i := index; i < len(points.stack); i++ {
+		point := &points.stack[i]
+		if point.owner != s {
+			continue
+		}
+		point.labelEnded = true
+		if replacesSavepoints {
+			points.endLabel(s, point.label)
+		}
 	}
 }
 
@@ -57,7 +68,7 @@ func (s *Subtx) rollbackToLabel(ctx context.Context, label string) error {
 	switch {
 	case index >= 0:
 		t.rollbackWritesSince(index, isOwn)
-		t.savepoints.endLabelsFrom(s, index+1) // The later savepoints remain if there was nothing to roll back.
+		s.endLabelsFrom(index + 1) // The later savepoints remain if there was nothing to roll back.
 	case s.mayHaveDirectSavepoint(label):
 		if err := t.rollbackToDirectSavepoint(ctx, label, isOwn); err != nil {
 			return err

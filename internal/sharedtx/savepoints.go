@@ -137,15 +137,6 @@ func (s *savepoints) hasEndedLabel(sub *Subtx, label string) bool {
 	return slices.ContainsFunc(s.stack, func(point savepoint) bool { return point.hasLabel(sub, label) && point.labelEnded })
 }
 
-// endLabelsFrom ends the labels of sub's savepoints from index on, so that they hide no earlier ones.
-func (s *savepoints) endLabelsFrom(sub *Subtx, index int) {
-	for i := index; i < len(s.stack); i++ {
-		if s.stack[i].owner == sub {
-			s.stack[i].labelEnded = true
-		}
-	}
-}
-
 // endLabel ends that label on all of sub's savepoints.
 func (s *savepoints) endLabel(sub *Subtx, label string) {
 	for i := range s.stack {

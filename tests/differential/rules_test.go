@@ -194,7 +194,7 @@ var outcomeRules = []outcomeRule{
 		},
 	},
 	{
-		// The library keeps the earlier savepoint until that name is released, so it accepts a statement that MySQL rejects.
+		// The library uncovers the earlier savepoint if it rolls back the later one, so it accepts a statement that MySQL rejects.
 		name: "MySQL has removed a savepoint whose name was used again",
 		accepts: func(c comparison) bool {
 			return c.report.savepointStatementFailed && c.database.Has(testdb.MySQL)
