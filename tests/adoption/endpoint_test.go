@@ -152,3 +152,30 @@ func TestEndpointPassesTheCrashAndConcurrencyTests(t *testing.T) {
 		gormtest.Hammer(t, open(), deliver)
 	})
 }
+
+func TestCreditReportsAMissingWallet(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := newDatabase(t)
+		d.reset()
+		gormDB := newApplication(t, d, sql.LevelDefault).gormDB
+		deliver := func(walletID uint, amount int64) error {
+			_, err := idempotency.Do(gormDB, "shop", fmt.Sprint("credit of ", amount), nil, func(tx *gorm.DB) error { return credit(tx, walletID, amount) })
+			return err
+		}
+
+		if err := deliver(3, 10); !errors.Is(err, gorm.ErrRecordNotFound) {
+			t.Fatalf("a missing wallet: got %v, want %v", err, gorm.ErrRecordNotFound)
+		}
+		requireNoError(t, d.observer.Create(&Wallet{ID: 3}).Error)
+		requireNoError(t, deliver(3, 10))
+		if got := d.number("SELECT balance FROM wallets WHERE id = 3"); got != 10 {
+			t.Errorf("got the balance %d after the retry, want 10", got)
+		}
+
+		looksMissing := errors.Is(deliver(3, 0), gorm.ErrRecordNotFound)
+		if want := testdb.Of(t).Has(testdb.MySQL); looksMissing != want {
+			t.Errorf("a credit of zero looks like a missing wallet: got %t, want %t", looksMissing, want)
+		}
+	})
+}

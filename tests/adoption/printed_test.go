@@ -67,8 +67,13 @@ func savePayment(gormDB *gorm.DB, payment *Payment) error {
 	return tx.Commit().Error
 }
 
+// credit returns gorm.ErrRecordNotFound if the wallet does not exist. amount must not be zero.
 func credit(tx *gorm.DB, id uint, amount int64) error {
-	return tx.Model(&Wallet{}).Where("id = ?", id).Update("balance", gorm.Expr("balance + ?", amount)).Error
+	update := tx.Model(&Wallet{}).Where("id = ?", id).Update("balance", gorm.Expr("balance + ?", amount))
+	if update.Error == nil && update.RowsAffected == 0 {
+		return gorm.ErrRecordNotFound
+	}
+	return update.Error
 }
 
 // withdraw returns false if the funds are too low. amount must be positive.
