@@ -38,25 +38,36 @@ const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 // finds writes after the commit, which a crash loses because the retry is a replay. If that loss is acceptable, pass the
 // table to [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
 //
-// Give each event its own data, such as an order. CrashPoints uses two events for each request of a delivery, and a few
-// more. If the data runs out, so that an event fails or changes fewer rows than event 1, the test fails and says for how many
-// events to seed. A test that passes logs the number of crashes.
+// Events 0 and 1 get no crash. Event 0 comes first so that it makes any writes that happen only once, such as the
+// insert of a row that all events share. Event 1 is the baseline: each event with a crash must change as many rows as
+// event 1 did.
 //
-// The simulated error overrules a handler's ErrSkip, as a real one does. On a server it is also transient, so webhook.Handler
-// retries it, except at the claim: that failure tests the code around the endpoint.
+// Give each event its own data, such as an order. CrashPoints uses two events for each request of a delivery, and a few
+// more. If the data runs out, so that an event fails or changes fewer rows than event 1, the test fails and says for
+// how many events to seed. A test that passes logs the number of crashes.
+//
+// The simulated error overrules a handler's ErrSkip, as a real one does. Except on SQLite, the error is also transient,
+// so webhook.Handler retries the delivery itself. The error of a crash at the delivery's claim of its key is not
+// transient. Handler then responds with a failure, which tests whether your code around the endpoint passes that
+// failure on.
 //
 // # Limitations
 //
-//   - CrashPoints counts changed rows, so it misses a write that changes nothing when it is repeated, such as a status
-//     update or Inbox.Add: on a second pool, or after the commit with its error ignored.
+//   - CrashPoints counts changed rows, so it can miss a misplaced write that changes nothing when it is repeated, such
+//     as a status update or Inbox.Add. It misses such a write on a second pool. It also misses one after the commit, if
+//     your code ignores the write's error and a redelivery repeats the write.
 //   - It misses a write to another database, and a late goroutine's write with tx or the delivery's context, which has ended.
 //   - It expects a retry after every error but ErrSkip, even after one from Permanent.
 //   - An update that sets only a timestamp, as Association's Append does, changes no row within the same millisecond or
 //     second. The test then fails at random: pass that table to [WithExempt].
-//   - Only the writes that event 1 makes are tested. The log names any table that only event 0 has changed.
+//   - Only the writes that event 1 makes are tested, and not those that only event 0 makes. The log names any table
+//     that only event 0 has changed.
 //   - If a delivery makes two calls, CrashPoints misses an ignored error of one, because that call may be optional.
-//   - A handler's branches share their crashes. To test each of them fully, call CrashPoints once for each kind of event.
-//   - Likewise, a request that a cache sometimes skips can take the crashes of a similar one, but not of the commit.
+//   - If events take different branches of a handler, a crash at a request of one branch, such as its first UPDATE,
+//     also counts for the corresponding request of the others. To test each branch fully, call CrashPoints once for
+//     each kind of event.
+//   - Likewise, if a cache sometimes skips a request, a crash at that request can count for a similar one, such as the
+//     next SELECT, which is then not tested. The commit of the key still gets its own crashes.
 //   - A batch can be split after a crash. If its handler updates one row for all events, pass that table to [WithExempt].
 //
 // # Handlers of an inbox

@@ -44,8 +44,8 @@ var (
 //  2. It calls other, and waits until that has returned, or is blocked by one of the delivery's locks.
 //  3. It lets the delivery commit, waits for both functions, and returns their errors.
 //
-// Check the errors and the rows afterwards. If other acts on a row that the delivery has changed, as in a lost update or a
-// status check that passes twice, that shows in every run:
+// Overlap does not detect a race itself, so check the errors and the rows afterwards. If other acts on a row that the
+// delivery has changed, as in a lost update or a status check that passes twice, your check can see that in every run:
 //
 //	paid, cancelled := gormtest.Overlap(t, gormDB,
 //		func(ctx context.Context) error { return shop.ReceivePayment(ctx, "evt_1", order.ID) },

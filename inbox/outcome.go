@@ -51,8 +51,8 @@ var (
 
 // RetryAfter replaces Config.Backoff for one retry, but the attempt still counts, so a short delay uses up
 // Config.MaxAttempts quickly. With a delay of a second, the default 25 attempts can end in a dead letter after half a
-// minute, instead of two and a half days. When you pass on a service's Retry-After header, add a backoff that grows with
-// Message.Attempt, as in the example.
+// minute, instead of two and a half days. When you pass on a service's Retry-After header, add a backoff of your own to
+// delay, and let it grow with Message.Attempt, as in the example. Config.Backoff is not added to delay.
 //
 // Return the result from a handler. Other messages of the source are not delayed. If you know the service's rate limit,
 // also wait for a rate limiter in the call of [Inbox.HandleExternal], which avoids most rejections.

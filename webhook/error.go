@@ -87,20 +87,22 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 // ErrSignature, because such an error is about a call that the function made, not about the provider's request.
 //
 // Inside a handler behind [EventID] or [IdempotencyKey], pass the request that the handler has received. The 409 for
-// ErrInFlight then rolls back and is not stored, regardless of any [CommitRule]. A skip or a Permanent error counts as an
-// ordinary error if it is overruled, as after a statement's timeout: see [idempotency.ErrSkip]. Otherwise the empty 200 for a
-// skip depends on the handler's own calls of Do:
+// ErrInFlight then rolls back and is not stored, regardless of any [CommitRule]. A skip or a Permanent error counts as
+// an ordinary error if it is overruled, as after a statement's timeout: see [idempotency.ErrSkip]. Otherwise the
+// handler's own calls of Do decide whether a skip commits, and whether the client receives the empty 200:
 //
-//   - If none has skipped, the delivery rolls back, as it does in [Handler].
-//   - If one has skipped, the handler's other writes commit.
-//   - If another call has also succeeded, the delivery fails, because a loop over events may have stopped early.
-//   - If err also wraps the failure of another call, the delivery fails with that error.
+//   - If none has skipped, the delivery rolls back, as it does in [Handler], and the client receives the 200.
+//   - If one has skipped, the handler's other writes commit, and the client receives the 200.
+//   - If another call has also succeeded, the delivery fails, because a loop over events may have stopped early. It
+//     rolls back, and the client receives an error response.
+//   - If err also wraps the failure of another call, the delivery rolls back, and the client receives the response for
+//     that failure.
 //
 // Behind IdempotencyKey, the 400 and the 422 are ordinary responses, even for a Permanent error: they commit the handler's
 // earlier writes, and are stored. To roll them back, use [CommitIf].
 //
-// A router's central error handler runs after the rollback, so its 200 for a skip never commits. The modules in contrib
-// pass it only the skips that Do would return.
+// A router's central error handler runs after the rollback, so its 200 for a skip never commits. If the skip is
+// overruled, the modules in contrib replace ErrSkip with an ordinary error before that error handler sees it.
 func Error(w http.ResponseWriter, r *http.Request, err error) {
 	state := enclosingHandler(r.Context())
 	if isSkip(err) {

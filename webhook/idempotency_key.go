@@ -107,8 +107,15 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // of http.TimeoutHandler, and Config.HandlerTimeout apply without this delay.
 //
 // Use the context of the request that the handler receives: one that earlier middleware has saved is cancelled
-// immediately. Once the client has left, a response that looks truncated is rolled back. Set Content-Length if the
-// handler flushes repeatedly. Otherwise a truncated response may be stored, or a complete one rolled back.
+// immediately. If the client has left when the handler returns, the middleware takes the response for truncated, and
+// rolls the handler back, in two cases:
+//
+//   - The body is shorter than its Content-Length.
+//   - There is no Content-Length, and the handler has flushed repeatedly or called CloseNotify, but has written nothing
+//     since the client left.
+//
+// Set Content-Length if the handler flushes repeatedly. Otherwise a truncated response may be stored, or a complete one
+// rolled back.
 //
 // # Responses
 //
@@ -118,9 +125,11 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 //
 // Write the status and body to the writer that the handler receives. An outer writer, which earlier middleware such as
 // a session library has saved, may be used only for headers. If the middleware detects a response there, it rolls the
-// handler back and aborts that response. It can miss a response without a Content-Type, and the writes then commit. A
-// handler that only sets headers there, other than Set-Cookie, Vary and Cache-Control, must also write a status to its
-// own writer.
+// handler back and aborts that response. It can miss a response without a Content-Type, and the writes then commit.
+//
+// If a handler sets a header on the outer writer, and writes nothing to its own, the middleware takes that header for a
+// response, and rolls the handler back. To prevent that, call WriteHeader on the handler's own writer. Set-Cookie, Vary
+// and Cache-Control are never taken for a response.
 //
 // OnCommit and AfterCommit functions cannot use the handler's writer. Headers that they set on an outer writer reach
 // only the first response.

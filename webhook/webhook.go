@@ -62,8 +62,9 @@ type Event struct {
 	// includes GitHub's hook ID, Slack's app ID or Shopify's topic, so events with different IDs can share it. For
 	// Shopify it is the webhook ID or, if that header is absent, the event ID.
 	//
-	// Replacing Sender.ID or Sender.EarlierID of a preset does not affect it; it is empty if the replacement accepts a
-	// request without the provider's ID. For a custom Sender it equals ID.
+	// A preset reads ProviderID from the request in the same way even if you replace its Sender.ID or Sender.EarlierID.
+	// If your replacement accepts a request that lacks the provider's ID, ProviderID is empty. For a custom Sender,
+	// ProviderID equals ID.
 	ProviderID string
 
 	// URL is the request's URL, with its path and query. Providers that deliver with GET send the event in the query.
