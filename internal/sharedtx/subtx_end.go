@@ -15,7 +15,8 @@ const (
 	// endPollInterval is how often End checks whether other goroutines have finished.
 	endPollInterval = 500 * time.Microsecond
 
-	// drainTimeout limits how long End waits for acquired statements. Busy goroutines may never all be idle.
+	// drainTimeout limits how long End waits for the statements that are between Acquire and Release. While other
+	// goroutines keep sending statements, there may always be one.
 	drainTimeout = time.Second
 )
 

@@ -105,8 +105,9 @@ func ownerOfStatement(db *gorm.DB) *Scope {
 	return OwnerOf(innermost(db.Statement.Context, subtx))
 }
 
-// recordUnsentStatement tells a shared transaction about a statement that database/sql has rejected because its context or its
-// nested transaction had ended. It may have been the cleanup of the connection.
+// recordUnsentStatement tells a shared transaction about a statement that database/sql has rejected because its context
+// or its nested transaction had ended. That statement may have been the handler's cleanup of its connection, such as
+// pg_advisory_unlock. If the handler has changed the session, the connection must then not return to its pool.
 func recordUnsentStatement(db *gorm.DB) {
 	if db.Error == nil || Idle() || db.DryRun {
 		return
@@ -136,8 +137,12 @@ func (s *Scope) recordBegin(tx *sql.Tx) {
 	})
 }
 
-// forgetExpiredWrites is called after a statement has succeeded. A write counts as the retry of the writes that expired
-// at the same line, and of an expired transaction that was restarted and encloses it.
+// forgetExpiredWrites is called after a statement has succeeded. If the statement is a write, it counts as the retry of
+// the following failures, which then no longer prevent the commit:
+//
+//   - a write that expired at the same line of the application's code;
+//   - an expired transaction, if the handler has since begun another at the same line, and the write runs inside the
+//     new one.
 func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	if !s.hasExpiredWrites() {
 		return

@@ -20,7 +20,8 @@ import (
 // distinguished from the caller's:
 //
 //   - one with the same values, or with the same deadline and cancellation;
-//   - one that derives from a parent to which the caller added only a deadline or cancellation;
+//   - one that derives from a parent of the caller's context, if the caller added only a deadline or cancellation to
+//     that parent, as with ctx in Do(db.WithContext(WithTimeout(ctx)));
 //   - one of a custom type, such as *gin.Context.
 //
 // If the caller's context has no values, nothing shows which contexts are related to it. If that caller serves an HTTP
