@@ -46,6 +46,7 @@ var tests = map[string]func(*fixture){
 	"error headers":      testErrorHeaders,
 	"commit rule":        testCommitRule,
 	"commit rule panics": testCommitRulePanics,
+	"rejected guess":     testRejectedGuess,
 	"form":               testForm,
 	"multipart form":     testMultipartForm,
 	"compressed request": testCompressedRequest,
@@ -514,6 +515,29 @@ func testCommitRulePanics(f *fixture) {
 		f.t.Errorf("got body %q, want none of the handler's response", got.body)
 	}
 	f.expectCounts(1, 0)
+}
+
+// The manual's advice on counting wrong PINs relies on these outcomes. The order stands for the count.
+func testRejectedGuess(f *fixture) {
+	everything := Guard{Options: []webhook.Option{webhook.CommitIf(func(int, http.Header, []byte) bool { return true })}}
+	respond := func(c Context) error { return c.JSON(http.StatusUnauthorized, "wrong PIN") }
+	returnError := func(Context) error { return errRejected }
+	for name, test := range map[string]struct {
+		guard       Guard
+		reject      func(Context) error
+		wantStatus  int
+		wantCounted int64
+	}{
+		"default rule":          {guard: byKey, reject: respond, wantStatus: http.StatusUnauthorized},
+		"rule and a response":   {guard: everything, reject: respond, wantStatus: http.StatusUnauthorized, wantCounted: 1},
+		"rule and router error": {guard: everything, reject: returnError, wantStatus: http.StatusGone},
+	} {
+		f.run(name, func(f *fixture) {
+			f.start(f.failOnce(test.reject), test.guard)
+			f.expectStatus(f.send(request{}), test.wantStatus)
+			f.expectCounts(1, test.wantCounted)
+		})
+	}
 }
 
 func testForm(f *fixture) {
