@@ -33,7 +33,7 @@ import (
 // These tests follow the manual's instructions for Atlas and golang-migrate.
 const (
 	schemaPage    = "../../docs/reference/schema.md"
-	upgradingPage = "../../UPGRADING.md"
+	upgradingPage = "../../docs/reference/upgrading.md"
 )
 
 func TestAtlasInspectsNewInstallations(t *testing.T) {
