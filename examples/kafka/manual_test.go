@@ -34,8 +34,14 @@ type Order struct {
 	Number int  `json:"number"`
 }
 
-// BeforeCreate fails for a negative number, with an error that counts as an attempt.
+// panickingNumber is the number of an order that has a bug in its hook.
+const panickingNumber = 13
+
+// BeforeCreate fails for a negative number, with an error that counts as an attempt. It panics for panickingNumber.
 func (o *Order) BeforeCreate(*gorm.DB) error {
+	if o.Number == panickingNumber {
+		panic("a bug")
+	}
 	if o.Number < 0 {
 		return errors.New("negative number")
 	}
@@ -269,6 +275,17 @@ func TestPrintedConsumerWaitsUntilADeadLetterIsStored(t *testing.T) {
 		s.drain()
 		s.requireOrders(1, 2)
 		s.requireDeadLetters("malformed", "order--1")
+	})
+}
+
+func TestPrintedConsumerDeadLettersARecordThatPanics(t *testing.T) {
+	t.Parallel()
+	eachKafkaRecipe(t, func(t *testing.T, s *shop) {
+		s.publish(1, panickingNumber, 2)
+		queuetest.Start(t, s, s.gormDB)
+		s.drain()
+		s.requireOrders(1, 2)
+		s.requireDeadLetters(fmt.Sprint("order-", panickingNumber))
 	})
 }
 
