@@ -28,11 +28,12 @@ import (
 const (
 	rightPIN     = "1234"
 	maxWrongPINs = 3
+	pinHeader    = "X-Pin"
 )
 
 var errPINRejected = errors.New("the PIN is wrong, or the account is locked")
 
-// bank pays into wallet 1 if a request's body is the right PIN. It keeps the count of wrong PINs as the balance of wallet 2.
+// bank pays into wallet 1 if a request has the right PIN. It keeps the count of wrong PINs as the balance of wallet 2.
 type bank struct {
 	gormDB *gorm.DB
 
@@ -70,12 +71,28 @@ func (b *bank) checkAndPay(pin []byte) error {
 	return b.pay()
 }
 
+func withPINInBody(key, pin string) *http.Request { return newOrder(key, pin) }
+
+func withPINInHeader(key, pin string) *http.Request {
+	request := newOrder(key, "tea")
+	request.Header.Set(pinHeader, pin)
+	return request
+}
+
+// pinOf returns the PIN of either kind of request.
+func pinOf(r *http.Request, body []byte) []byte {
+	if pin := r.Header.Get(pinHeader); pin != "" {
+		return []byte(pin)
+	}
+	return body
+}
+
 // pinEndpoint serves a function of the request's body, and responds with 401 if that function rejects the PIN.
-func pinEndpoint(serve func(w http.ResponseWriter, r *http.Request, pin []byte) error) http.Handler {
+func pinEndpoint(serve func(w http.ResponseWriter, r *http.Request, body []byte) error) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		pin, err := io.ReadAll(r.Body)
+		body, err := io.ReadAll(r.Body)
 		if err == nil {
-			err = serve(w, r, pin)
+			err = serve(w, r, body)
 		}
 		switch {
 		case errors.Is(err, errPINRejected):
@@ -88,9 +105,9 @@ func pinEndpoint(serve func(w http.ResponseWriter, r *http.Request, pin []byte) 
 
 // call is an endpoint that wraps handler in Idempotent.
 func (b *bank) call(handler func(tx *gorm.DB, pin []byte) error) http.Handler {
-	return pinEndpoint(func(w http.ResponseWriter, r *http.Request, pin []byte) error {
+	return pinEndpoint(func(w http.ResponseWriter, r *http.Request, body []byte) error {
 		key := r.Header.Get("Idempotency-Key")
-		result, err := idempotency.Wrap(b.gormDB).Idempotent("payments", key, pin, func(tx *gorm.DB) error { return handler(tx, pin) })
+		result, err := idempotency.Wrap(b.gormDB).Idempotent("payments", key, body, func(tx *gorm.DB) error { return handler(tx, pinOf(r, body)) })
 		if err != nil {
 			return err
 		}
@@ -103,16 +120,16 @@ func (b *bank) call(handler func(tx *gorm.DB, pin []byte) error) http.Handler {
 // middleware is an endpoint that has handler behind webhook.IdempotencyKey.
 func (b *bank) middleware(handler func(pin []byte) error, opts ...webhook.Option) http.Handler {
 	once := webhook.IdempotencyKey(b.gormDB, func(*http.Request) string { return ann }, opts...)
-	return once(pinEndpoint(func(_ http.ResponseWriter, _ *http.Request, pin []byte) error { return handler(pin) }))
+	return once(pinEndpoint(func(_ http.ResponseWriter, r *http.Request, body []byte) error { return handler(pinOf(r, body)) }))
 }
 
 // checkBefore checks the PIN outside next, and restores the body for it.
 func (b *bank) checkBefore(next http.Handler) http.Handler {
-	return pinEndpoint(func(w http.ResponseWriter, r *http.Request, pin []byte) error {
-		if err := b.checkPIN(pin); err != nil {
+	return pinEndpoint(func(w http.ResponseWriter, r *http.Request, body []byte) error {
+		if err := b.checkPIN(pinOf(r, body)); err != nil {
 			return err
 		}
-		r.Body = io.NopCloser(bytes.NewReader(pin))
+		r.Body = io.NopCloser(bytes.NewReader(body))
 		next.ServeHTTP(w, r)
 		return nil
 	})
@@ -166,8 +183,9 @@ var (
 type pinClient struct {
 	*database
 
-	bank     *bank
-	endpoint http.Handler
+	bank       *bank
+	endpoint   http.Handler
+	newRequest func(key, pin string) *http.Request
 }
 
 func eachPINEndpoint(t *testing.T, test func(c pinClient), groups ...map[string]func(*bank) http.Handler) {
@@ -180,7 +198,7 @@ func eachPINEndpoint(t *testing.T, test func(c pinClient), groups ...map[string]
 					d := newDatabase(t)
 					d.reset()
 					b := &bank{gormDB: newApplication(t, d, sql.LevelDefault).gormDB}
-					test(pinClient{database: d, bank: b, endpoint: newEndpoint(b)})
+					test(pinClient{database: d, bank: b, endpoint: newEndpoint(b), newRequest: withPINInHeader})
 				})
 			})
 		}
@@ -190,7 +208,7 @@ func eachPINEndpoint(t *testing.T, test func(c pinClient), groups ...map[string]
 func (c pinClient) expect(key, pin string, wantStatus int) {
 	c.t.Helper()
 	response := httptest.NewRecorder()
-	c.endpoint.ServeHTTP(response, newOrder(key, pin))
+	c.endpoint.ServeHTTP(response, c.newRequest(key, pin))
 	if response.Code != wantStatus {
 		c.t.Errorf("key %q with the PIN %s: got status %d, want %d", key, pin, response.Code, wantStatus)
 	}
@@ -233,14 +251,48 @@ func TestStoredRejectionOfAPINNeedsANewKey(t *testing.T) {
 	t.Parallel()
 	eachPINEndpoint(t, func(c pinClient) {
 		c.expect("first", "0000", http.StatusUnauthorized)
-		c.expect("first", rightPIN, http.StatusUnprocessableEntity)
+		c.expect("first", rightPIN, http.StatusUnauthorized)
 		c.expectBalance(0)
 		c.expect("second", rightPIN, http.StatusOK)
 		c.expectBalance(10)
 	}, endpointsThatStoreARejection)
 }
 
-// This is the mistake that the pages warn of.
+func TestUsedKeyDoesNotRevealAPINInAHeader(t *testing.T) {
+	t.Parallel()
+	eachPINEndpoint(t, func(c pinClient) {
+		c.expect("payment", rightPIN, http.StatusOK)
+		c.expect("payment", "0000", http.StatusOK)
+		c.expectBalance(10)
+	}, endpointsThatStoreARejection)
+}
+
+func TestCheckBeforeCountsGuessesWithAUsedKey(t *testing.T) {
+	t.Parallel()
+	eachPINEndpoint(t, func(c pinClient) {
+		c.newRequest = withPINInBody
+		c.expect("payment", rightPIN, http.StatusOK)
+		for guess := range maxWrongPINs {
+			c.expect("payment", fmt.Sprint("000", guess), http.StatusUnauthorized)
+		}
+		c.expect("payment", rightPIN, http.StatusUnauthorized)
+		c.expectBalance(10)
+	}, endpointsThatCheckBefore)
+}
+
+// This test and the next show the mistakes that the pages warn of.
+func TestUsedKeyRevealsAPINInTheBody(t *testing.T) {
+	t.Parallel()
+	eachPINEndpoint(t, func(c pinClient) {
+		c.newRequest = withPINInBody
+		c.expect("payment", rightPIN, http.StatusOK)
+		for guess := range 2 * maxWrongPINs {
+			c.expect("payment", fmt.Sprint("000", guess), http.StatusUnprocessableEntity)
+		}
+		c.expect("payment", rightPIN, http.StatusOK)
+	}, endpointsThatStoreARejection)
+}
+
 func TestRollbackAllowsUnlimitedGuesses(t *testing.T) {
 	t.Parallel()
 	eachPINEndpoint(t, func(c pinClient) {
