@@ -2,6 +2,7 @@ package inbox_test
 
 import (
 	"errors"
+	"maps"
 	"slices"
 	"testing"
 
@@ -69,8 +70,8 @@ func TestLogInASecondTableKeepsFailedAndSkippedEvents(t *testing.T) {
 	})
 }
 
-// This is the mistake that the page warns of.
-func TestLogInTheTableOfTheCheckLosesTheEvent(t *testing.T) {
+// This is the mistake that the page warns of, followed by its remedy.
+func TestLogInTheTableOfTheCheckSkipsTheEventUntilItsRowIsRemoved(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a, _ := newCutOver(t)
@@ -83,5 +84,12 @@ func TestLogInTheTableOfTheCheckLosesTheEvent(t *testing.T) {
 			requireError(t, err, idempotency.ErrSkip)
 		}
 		a.requireOrders()
+
+		a.exec("DELETE FROM processed_events")
+		for name, check := range oldChecks {
+			_, err := idempotency.Do(a.db, jobs, name, nil, checkedOrder(check, name))
+			requireNoError(t, err)
+		}
+		a.requireOrders(slices.Sorted(maps.Keys(oldChecks))...)
 	})
 }
