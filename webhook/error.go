@@ -93,8 +93,8 @@ func (notObjectError) Unwrap() error   { return ErrBody }
 //
 //   - If none has skipped, the delivery rolls back, as it does in [Handler], and the client receives the 200.
 //   - If one has skipped, the handler's other writes commit, and the client receives the 200.
-//   - If another call has also succeeded, the delivery fails, because a loop over events may have stopped early. It
-//     rolls back, and the client receives an error response.
+//   - If another call has also processed its event, and was not a duplicate, the delivery fails, because a loop over
+//     events may have stopped early. It rolls back, and the client receives an error response.
 //   - If err also wraps the failure of another call, the delivery rolls back, and the client receives the response for
 //     that failure.
 //

@@ -127,9 +127,9 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // a session library has saved, may be used only for headers. If the middleware detects a response there, it rolls the
 // handler back and aborts that response. It can miss a response without a Content-Type, and the writes then commit.
 //
-// If a handler sets a header on the outer writer, and writes nothing to its own, the middleware takes that header for a
-// response, and rolls the handler back. To prevent that, call WriteHeader on the handler's own writer. Set-Cookie, Vary
-// and Cache-Control are never taken for a response.
+// If a handler sets a header on the outer writer, and neither writes to its own writer nor sets a header there, the
+// middleware takes that header for a response, and rolls the handler back. To prevent that, call WriteHeader on the
+// handler's own writer. Set-Cookie, Vary and Cache-Control are never taken for a response.
 //
 // OnCommit and AfterCommit functions cannot use the handler's writer. Headers that they set on an outer writer reach
 // only the first response.
