@@ -103,7 +103,7 @@ var expectedErrors = []fault{
 	},
 }
 
-const rejectedNote = `rejected inside a handler: create on notes at \S+fixture.go:\d+.*share one pool`
+const rejectedNote = `rejected inside a handler: create on notes at .+fixture.go:\d+.*share one pool`
 
 // rejections are statements that the plugin does not run.
 var rejections = []fault{
@@ -203,7 +203,7 @@ func afterFailedBegin(name string, store func(tx *gorm.DB) error) fault {
 		overrules:      afterRejection,
 		decision:       idempotency.Retry,
 		replacesErrors: true,
-		logged:         `create on notes at \S+faults.go:\d+.*a Begin that failed.*use Transaction instead`,
+		logged:         `create on notes at .+faults.go:\d+.*a Begin that failed.*use Transaction instead`,
 	}
 }
 
