@@ -16,8 +16,10 @@ import (
 
 // A large response is either replayed exactly, or rejected before anything is written. A stored response is replayed
 // regardless of the current limit.
+//
+// This test is not parallel. With the race detector, its largest body can pause the whole process for several seconds,
+// which would use up the deadlines of other tests.
 func TestResponseSizeLimit(t *testing.T) {
-	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		limited := openDB(t, dbOptions{dsn: dsn})
