@@ -10,13 +10,12 @@ import (
 var rootRequirement = regexp.MustCompile(regexp.QuoteMeta(module) + ` (?:v\S+\d{14}-([0-9a-f]{12})|(v\S+))`)
 
 // An application that installs only an integration gets the version of the root that the integration requires.
-func TestIntegrationsRequireTheNewestRelease(t *testing.T) {
+func TestIntegrationsRequireTheLastRelease(t *testing.T) {
 	t.Parallel()
 	files := readFiles(t, head, "contrib/*/go.mod")
 	if len(files) == 0 {
 		t.Fatal("contrib/ has no module")
 	}
-	release := newestRelease()
 	for file, text := range files {
 		match := rootRequirement.FindStringSubmatch(text)
 		if match == nil {
@@ -24,8 +23,8 @@ func TestIntegrationsRequireTheNewestRelease(t *testing.T) {
 			continue
 		}
 		required := match[1] + match[2]
-		if _, err := output(exec.Command("git", "merge-base", "--is-ancestor", release.commit, required)); err != nil {
-			t.Errorf("%s requires %s, which does not contain %s (%v): run contrib/require-root %s", file, required, release.name, err, release.commit)
+		if _, err := output(exec.Command("git", "merge-base", "--is-ancestor", lastRelease.commit, required)); err != nil {
+			t.Errorf("%s requires %s, which does not contain %s (%v): run contrib/require-root %s", file, required, lastRelease.name, err, lastRelease.commit)
 		}
 	}
 }

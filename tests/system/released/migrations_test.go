@@ -8,14 +8,13 @@ import (
 	"testing"
 )
 
-// A released migration never changes: a database that has applied it would not run it again. The newest release has the
+// A released migration never changes: a database that has applied it would not run it again. The last release has the
 // files of all earlier ones.
 func TestReleasedMigrationsAreUnchanged(t *testing.T) {
 	t.Parallel()
-	newest := newestRelease()
-	names := newest.migrationFiles(t)
+	names := lastRelease.migrationFiles(t)
 	current := readFiles(t, head, names...)
-	for name, text := range readFiles(t, newest, names...) {
+	for name, text := range readFiles(t, lastRelease, names...) {
 		if current[name] != text {
 			t.Errorf("%s has changed since its release: add a new migration instead", name)
 		}

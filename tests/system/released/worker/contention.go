@@ -17,9 +17,9 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// hold claims an event on each client, after the given number of other events. It prints the events' IDs on one line,
+// hold claims an event on each client, after another event. It prints the events' IDs on one line,
 // and commits when the standard input is closed.
-func hold(clients []client, enter entryPoint, others int) error {
+func hold(clients []client, enter entryPoint) error {
 	release := make(chan struct{})
 	var claimed, committed sync.WaitGroup
 	var ids []string
@@ -28,7 +28,7 @@ func hold(clients []client, enter entryPoint, others int) error {
 		ids = append(ids, id)
 		claimed.Add(1)
 		committed.Go(func() {
-			_, err := enter(c, afterOthers(others, id), only(id, func(tx *gorm.DB, id string) error {
+			_, err := enter(c, afterAnother(id), only(id, func(tx *gorm.DB, id string) error {
 				err := recordEffect(tx, id)
 				claimed.Done()
 				<-release
@@ -54,7 +54,7 @@ func redeliver(clients []client, enter entryPoint, ids []string) {
 	for _, id := range ids {
 		for _, c := range clients {
 			group.Go(func() {
-				outcomes, err := enter(c, afterOthers(1, id), only(id, recordEffect))
+				outcomes, err := enter(c, afterAnother(id), only(id, recordEffect))
 				switch {
 				case errors.Is(err, idempotency.ErrInFlight):
 					fmt.Fprintln(os.Stdout, "in flight")
@@ -74,14 +74,8 @@ func redeliver(clients []client, enter entryPoint, ids []string) {
 	group.Wait()
 }
 
-// afterOthers returns a number of new IDs, followed by id.
-func afterOthers(others int, id string) []string {
-	var ids []string
-	for range others {
-		ids = append(ids, cryptorand.Text())
-	}
-	return append(ids, id)
-}
+// afterAnother returns a new ID, followed by id.
+func afterAnother(id string) []string { return []string{cryptorand.Text(), id} }
 
 // only returns a handler that does nothing for other events than the wanted one.
 func only(wanted string, handle handler) handler {
