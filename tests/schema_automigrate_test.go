@@ -132,3 +132,20 @@ func TestCopiedKeyIsReplayed(t *testing.T) {
 		requireReplay(t, copied, "e")
 	})
 }
+
+// The keys of 0.1.0 have data in the column response_body, and the recipe for erasure clears it.
+func TestModelKeepsTheColumnResponseBody(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{gorm: gorm.Config{QueryFields: true}})
+		mustExec(t, db, "DROP TABLE idempotency_keys")
+		requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
+		mustExec(t, db, `INSERT INTO idempotency_keys (source, event_id, payload_digest, response_body) VALUES ('s', 'old', '', '{"n": 1}')`)
+
+		var row idempotency.IdempotencyKey
+		requireNoError(t, db.Take(&row).Error)
+		if got, want := string(row.ResponseCopy), `{"n": 1}`; got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}, testdb.LegacySchemas)
+}

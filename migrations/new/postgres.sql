@@ -12,7 +12,7 @@ CREATE TABLE idempotency_keys (
   claimed_at      TIMESTAMPTZ NOT NULL DEFAULT now(),
   completed_at    TIMESTAMPTZ,
   expires_at      TIMESTAMPTZ,
-  response_body   JSONB, -- Unused. It lets every version of the library share this table.
+  response_body   JSONB, -- Unused. It keeps this table the same as one that the numbered migrations create.
   PRIMARY KEY (source, event_id)
 ) WITH (fillfactor = 85);
 
