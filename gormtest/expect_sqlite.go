@@ -90,7 +90,7 @@ func (s *sqliteScript) rejectInsert(eventIDs []string, digest sqlmock.Argument, 
 func (s *sqliteScript) insert(eventIDs []string, digest sqlmock.Argument) *sqlmock.ExpectedExec {
 	var args []driver.Value
 	for _, id := range eventIDs {
-		args = append(args, s.source, id, s.digestArgument(digest), sqlmock.AnyArg(), sqlmock.AnyArg())
+		args = append(args, s.source, id, digestArgument{digest}, sqlmock.AnyArg(), sqlmock.AnyArg())
 	}
 	return s.handle.exec(sqlite.InsertStatement(s.table, len(eventIDs)), args...)
 }
