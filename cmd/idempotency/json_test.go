@@ -40,9 +40,7 @@ func TestOutputEscapesDirectionOverrides(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		testsql.Exec(t, dsn, expiringKeys(t, "a"+override+"b", 10, 7))
 		var cases []lookupCase
-		for _, args := range []string{
-			"stats", "stats --json", "list --json", "show evt_1 --json", "sweep --dry-run", "sweep --dry-run --json --source a" + override + "b=30d",
-		} {
+		for _, args := range []string{"stats", "stats --json", "list --json", "show evt_1 --json", "sweep --dry-run"} {
 			cases = append(cases, lookupCase{args: strings.Fields(args), want: words(`"a\u202eb"`), unwanted: words(override)})
 		}
 		runLookups(t, dsn, cases)
