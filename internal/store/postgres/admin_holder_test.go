@@ -23,7 +23,7 @@ func TestHolder(t *testing.T) {
 	keys := newAdmin(t, pool, "keys")
 	others := newAdmin(t, pool, "others")
 	for n := range 12 {
-		id := fmt.Sprint("evt_", n)
+		id := fmt.Sprint(`größe "🎉" `, n)
 		for _, held := range []bool{false, true} {
 			if held {
 				_, err := tx.ExecContext(t.Context(), "SELECT pg_advisory_xact_lock(hashtextextended($1, hashtextextended('s', 'keys'::regclass::oid::bigint)))", id)
