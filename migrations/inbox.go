@@ -21,7 +21,7 @@ var inboxFiles embed.FS
 // which the inbox takes its name and schema.
 //
 // The version table is separate because goose rolls back the newest record, and fails if it does not know that version.
-// A shared table would break Down for released versions, and for every call without [WithInbox].
+// A shared table would break Down for every call without [WithInbox].
 type inboxTarget struct{ *target }
 
 // inbox returns the inbox of the key table t.

@@ -38,7 +38,7 @@ func TestUpRejectsIncompatibleSchemas(t *testing.T) {
 		"versions of a dropped table": {before: []string{
 			`CREATE TABLE keys_goose_versions (LIKE made.keys_goose_versions INCLUDING ALL)`, `INSERT INTO keys_goose_versions SELECT * FROM made.keys_goose_versions`,
 		}, wantParts: []string{"recorded as applied in public.keys_goose_versions", "does not exist"}, wantErrSchema: true},
-		"no partitions": {before: []string{fmt.Sprintf(keys, "keys")}, partitions: 2, wantParts: []string{"exists without partitions", "docs/operations.md#partitioning"}},
+		"no partitions": {before: []string{fmt.Sprintf(keys, "keys")}, partitions: 2, wantParts: []string{"exists without partitions", "docs/reference/scale-out.md#partitioning-an-existing-table"}},
 		"fewer partitions": {before: []string{
 			fmt.Sprintf(keys, "keys") + ` PARTITION BY HASH (source, event_id)`,
 			`CREATE TABLE a PARTITION OF keys FOR VALUES WITH (MODULUS 2, REMAINDER 0)`, `CREATE TABLE b PARTITION OF keys FOR VALUES WITH (MODULUS 2, REMAINDER 1)`,

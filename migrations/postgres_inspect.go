@@ -63,7 +63,7 @@ func (b *postgresBackend) checkLayout() error {
 	case 0:
 		return fmt.Errorf("table %s already exists without partitions, and migrations do not convert it: "+
 			"omit WithPartitions (--partitions), or move its keys to a partitioned table "+
-			"as described in docs/operations.md#partitioning", b.table)
+			"as described in docs/reference/scale-out.md#partitioning-an-existing-table", b.table)
 	default:
 		return fmt.Errorf("table %s already exists with %d partitions, not %d, and migrations do not convert it: "+
 			"use WithPartitions(%[2]d) (--partitions %[2]d)", b.table, existing, b.partitions)
