@@ -44,5 +44,5 @@
 //
 // # Dependencies
 //
-// The package imports goose, GORM and the library's internal stores, but no database driver.
+// The package imports goose, GORM, golang.org/x/text and the library's internal stores, but no database driver.
 package migrations

@@ -7,6 +7,9 @@ import (
 	"io"
 	"os"
 	"regexp"
+
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
 const (
@@ -31,7 +34,8 @@ func scanFile(path string, landmarks ...landmark) (suffix string, found bool, er
 	}
 	defer file.Close()
 
-	reader := bufio.NewReaderSize(file, scanBufferBytes)
+	text := transform.NewReader(file, unicode.BOMOverride(transform.Nop)) // An editor may have saved the file as UTF-16.
+	reader := bufio.NewReaderSize(text, scanBufferBytes)
 	for _, l := range landmarks {
 		suffix, err = l.find(reader)
 		if err != nil {

@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"runtime"
 	"testing"
+
+	"golang.org/x/text/encoding/unicode"
 )
 
 // writeAt creates a file that has zeros up to an offset, and then a text.
@@ -29,6 +31,28 @@ func TestScanFindsTextAcrossBuffers(t *testing.T) {
 		if suffix != "8," || !found || err != nil {
 			t.Errorf("at %d: got %q, %t and %v, want the first number after the marker", offset, suffix, found, err)
 		}
+	}
+}
+
+func TestExportRecognizesAFileSavedAsUTF16(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	written, err := ExportNew(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	exported, err := os.ReadFile(written[0])
+	if err != nil {
+		t.Fatal(err)
+	}
+	saved, err := unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().Bytes(exported)
+	if err != nil {
+		t.Fatal(err)
+	}
+	writeAt(t, written[0], 0, saved)
+
+	if written, err := ExportNew(dir); len(written) > 0 || err != nil {
+		t.Errorf("got the files %q and error %v, want neither", written, err)
 	}
 }
 

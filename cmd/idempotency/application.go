@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
@@ -85,13 +86,29 @@ func (a *application) resolveDSN(command *cobra.Command) (string, error) {
 			// This is probably an unset shell variable. The environment could point to production, so do not use it.
 			return "", errors.New("--dsn is empty")
 		}
-		return dsn.Unquote(a.dsn), nil
+		return cleanDSN(a.dsn)
 	}
 	dataSource := os.Getenv(dsnEnv)
 	if dataSource == "" {
 		return "", fmt.Errorf("no database specified: use --dsn, or set the environment variable %s", dsnEnv)
 	}
-	return dsn.Unquote(dataSource), nil
+	return cleanDSN(dataSource)
+}
+
+// cleanDSN handles what a DSN keeps of the file that it was read from.
+func cleanDSN(text string) (string, error) {
+	if hasBOM(text) {
+		return "", errors.New("the DSN " + bomProblem)
+	}
+	return dsn.Unquote(text), nil
+}
+
+const bomProblem = "begins with a byte-order mark: save its file as UTF-8 without one"
+
+// hasBOM reports whether a value begins with the mark of UTF-8 or UTF-16, as "$(cat FILE)" does for many files from Windows.
+// The value cannot be decoded, because the shell has dropped the NUL bytes of UTF-16.
+func hasBOM(value string) bool {
+	return strings.HasPrefix(value, "\ufeff") || strings.HasPrefix(value, "\xff\xfe") || strings.HasPrefix(value, "\xfe\xff")
 }
 
 // openGORM returns a handle with the plugin registered, and sets a.admin, a.triage and a.retention.

@@ -26,6 +26,7 @@ var smallModules = []string{
 	"github.com/jackc/pgx/v5",
 	"github.com/pressly/goose/v3",
 	"github.com/standard-webhooks/standard-webhooks/libraries",
+	"golang.org/x/text",
 	"gorm.io/driver/postgres",
 	"gorm.io/gorm",
 }
