@@ -57,13 +57,13 @@ func TestDeliverToEachSender(t *testing.T) {
 			return count
 		}
 		signedURL := "https://example.com/" + name
-		for n, flags := range [][]string{{"--times", "9"}, {"--body", file}, {"--id", "evt_2"}} {
+		for n, flags := range [][]string{{"--times", "9"}, {"--body", file}, {"--id", "evt_2", "--yes"}} {
 			out := deliverTo(t, 0, server.URL+"/"+name, append(flags, "--sender", name, "--secret", secret, "--signed-url", signedURL)...)
 			if !strings.Contains(out, "PASSED: 1 first response and ") || effects() != int64(n+1) {
 				t.Errorf("%s %q: got %d effects, want %d\n%s", name, flags, effects(), n+1, out)
 			}
 		}
-		out := deliverTo(t, 0, server.URL+"/"+name, "--id", "evt_2", "--sender", name, "--secret", secret, "--signed-url", signedURL)
+		out := deliverTo(t, 0, server.URL+"/"+name, "--id", "evt_2", "--yes", "--sender", name, "--secret", secret, "--signed-url", signedURL)
 		if !strings.Contains(out, "processed before this run") || effects() != 3 {
 			t.Errorf("%s: got %d effects, want 3\n%s", name, effects(), out)
 		}

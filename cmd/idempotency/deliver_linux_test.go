@@ -21,12 +21,13 @@ func TestDeliverAsksOnATerminal(t *testing.T) {
 		hidesStderr  bool
 		wantRequests int64
 	}{
-		"declined":            {flags: words("--id", "evt_1"), reply: "n\n"},
-		"declined by default": {flags: words("--body", payloadFile(t, "{}")), reply: "\n"},
-		"confirmed":           {flags: words("--id", "evt_1"), reply: "y\n", wantRequests: 1},
-		"--yes":               {flags: words("--id", "evt_1", "--yes"), reply: "n\n", wantRequests: 1},
-		"no warning":          {reply: "n\n", wantRequests: 1},
-		"redirected stderr":   {flags: words("--id", "evt_1"), reply: "n\n", hidesStderr: true, wantRequests: 1},
+		"declined":             {flags: words("--id", "evt_1"), reply: "n\n"},
+		"declined by default":  {flags: words("--body", payloadFile(t, "{}")), reply: "\n"},
+		"confirmed":            {flags: words("--id", "evt_1"), reply: "y\n", wantRequests: 1},
+		"--yes":                {flags: words("--id", "evt_1", "--yes"), reply: "n\n", wantRequests: 1},
+		"no warning":           {reply: "n\n", wantRequests: 1},
+		"redirected stderr":    {flags: words("--id", "evt_1"), reply: "n\n", hidesStderr: true},
+		"script with a new ID": {flags: words("--body", payloadFile(t, "{}")), reply: "n\n", hidesStderr: true, wantRequests: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
