@@ -197,6 +197,9 @@ func eachPINEndpoint(t *testing.T, test func(c pinClient), groups ...map[string]
 				testdb.Each(t, func(t *testing.T) {
 					d := newDatabase(t)
 					d.reset()
+					if testdb.Of(t).Has(testdb.SQLite) {
+						d.dsn += "&_txlock=immediate" // The advice requires it.
+					}
 					b := &bank{gormDB: newApplication(t, d, sql.LevelDefault).gormDB}
 					test(pinClient{database: d, bank: b, endpoint: newEndpoint(b), newRequest: withPINInHeader})
 				})
