@@ -57,7 +57,7 @@ func TestDeliverToEachSender(t *testing.T) {
 			return count
 		}
 		signedURL := "https://example.com/" + name
-		for n, flags := range [][]string{{"--times", "9"}, {"--body", file}, {"--id", "evt_2", "--yes"}} {
+		for n, flags := range [][]string{{"--times", "9"}, {"--body", file, "-H", "Content-Type: application/json"}, {"--id", "evt_2", "--yes"}} {
 			out := deliverTo(t, 0, server.URL+"/"+name, append(flags, "--sender", name, "--secret", secret, "--signed-url", signedURL)...)
 			if !strings.Contains(out, "PASSED: 1 first response and ") || effects() != int64(n+1) {
 				t.Errorf("%s %q: got %d effects, want %d\n%s", name, flags, effects(), n+1, out)
