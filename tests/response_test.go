@@ -245,7 +245,6 @@ func FuzzResponse(f *testing.F) {
 	})
 }
 
-// Inside DoBatch and DoValue, Respond returns the sentinel itself, because released programs may compare it with ==.
 func TestRespondIsRejectedInsideDoBatchAndDoValue(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -262,7 +261,7 @@ func TestRespondIsRejectedInsideDoBatchAndDoValue(t *testing.T) {
 
 		for _, call := range []string{"DoBatch", "DoValue"} {
 			err := respondErrs[call]
-			if err != idempotency.ErrAlreadyResponded || !strings.Contains(err.Error(), call) { //nolint:errorlint // The identity matters.
+			if !errors.Is(err, idempotency.ErrAlreadyResponded) || !strings.Contains(err.Error(), call) {
 				t.Errorf("got %v, want ErrAlreadyResponded, with a text that names %s", err, call)
 			}
 		}

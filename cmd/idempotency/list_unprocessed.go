@@ -235,7 +235,7 @@ func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) e
 	if err != nil {
 		return err
 	}
-	if l.json && l.orderingKey == "" { // Scripts rely on this order.
+	if l.json && l.orderingKey == "" { // Unlike the table, the JSON does not list the held messages last.
 		slices.SortStableFunc(page.Events, func(a, b triage.Event) int { return a.NextAttempt.Compare(b.NextAttempt) })
 	}
 	return l.printMessages(command, filter, page, "No pending messages match.")

@@ -243,7 +243,7 @@ func (s *showCommand) showExact(command *cobra.Command, events []triage.Record, 
 }
 
 // showEvent prints one event, and compares its digest with --body. An event without a committed key is an error, except
-// in plain JSON output, where scripts rely on exit status 0.
+// in plain JSON output, which has its state.
 func (s *showCommand) showEvent(command *cobra.Command, event triage.Record) error {
 	if len(event.Messages) == triage.MaxMessagesOfEvent {
 		defer printNotes(command, fmt.Sprintf("Only %d of this event's messages were read. It may have more.", triage.MaxMessagesOfEvent))

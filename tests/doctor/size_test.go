@@ -12,6 +12,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
@@ -78,9 +79,9 @@ func storedSize(t *testing.T, db *gorm.DB) int64 {
 	if err != nil {
 		t.Fatal(err)
 	}
-	storage, err := target.Admin.Storage(t.Context())
+	stats, err := target.Admin.Stats(t.Context(), store.StatsParams{MaxPages: 100, Retention: target.Retention})
 	if err != nil {
 		t.Fatal(err)
 	}
-	return storage.TableBytes + storage.IndexBytes
+	return stats.Bytes
 }

@@ -156,16 +156,16 @@ FROM information_schema.TABLES WHERE TABLE_SCHEMA = COALESCE(?, DATABASE()) AND 
 
 // Stats implements store.Admin.
 func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats, error) {
-	size, err := a.Storage(ctx)
+	size, err := a.storage(ctx)
 	if err != nil {
 		return store.Stats{}, err
 	}
 	return a.StatsOf(ctx, size, params)
 }
 
-// Storage implements store.Admin. InnoDB updates the sizes whenever a tenth of the rows has changed, and has no
-// per-table counters. The primary key is part of TableBytes, because it holds the rows.
-func (a admin) Storage(ctx context.Context) (size store.Storage, err error) {
+// storage returns the table's size, which InnoDB updates whenever a tenth of the rows has changed. The primary key is part
+// of TableBytes, because it holds the rows.
+func (a admin) storage(ctx context.Context) (size store.Storage, err error) {
 	err = store.RunAdminTx(ctx, a.DB, txOptions(sql.LevelReadCommitted), func(tx gorm.ConnPool) error {
 		size, err = a.readStorage(ctx, tx)
 		return err

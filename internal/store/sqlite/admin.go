@@ -105,16 +105,16 @@ FROM ` + catalog + ` AS m CROSS JOIN dbstat(?, TRUE) AS s ON s.name = m.name WHE
 
 // Stats implements store.Admin.
 func (a admin) Stats(ctx context.Context, params store.StatsParams) (store.Stats, error) {
-	size, err := a.Storage(ctx)
+	size, err := a.storage(ctx)
 	if err != nil {
 		return store.Stats{}, err
 	}
 	return a.StatsOf(ctx, size, params)
 }
 
-// Storage implements store.Admin. The sizes are unknown if the driver was built without the virtual table dbstat, or if
+// storage returns the table's size. The sizes are unknown if the driver was built without the virtual table dbstat, or if
 // reading them would block writers for too long.
-func (a admin) Storage(ctx context.Context) (store.Storage, error) {
+func (a admin) storage(ctx context.Context) (store.Storage, error) {
 	r := a.ReaderOn(ctx, a.DB.Statement.ConnPool)
 	schema := cmp.Or(a.table.Schema, "main")
 	blocksWriters, err := isLargeWithoutWAL(r, schema)

@@ -25,7 +25,6 @@ func adminMethodTests() []testCase {
 		{name: "DetectsHolders", run: testDetectsHolders},
 		{name: "CountByHour", run: testCountByHour},
 		{name: "Stats", run: testStats},
-		{name: "Storage", run: testStorage},
 		{name: "CountOverdue", run: testCountOverdue},
 		{name: "TotalOverdue", run: testTotalOverdue},
 		{name: "OldestKeyAge", run: testOldestKeyAge},
