@@ -24,7 +24,7 @@ func TestStatsCountsUnprocessedEvents(t *testing.T) {
 		})
 		failedAt := time.Now().Add(-day - 90*time.Minute)
 		testsql.Exec(t, dsn, testsql.InsertFailures(t, testsql.Failure{Source: "stripe", EventID: "evt_1", Last: failedAt, Reason: "bug"}))
-		runSteps(t, dsn, []step{{"", "stats", 0, `0 keys|1   1d 1h        0       -     0       -  "stripe"|list --failed`}})
+		runSteps(t, dsn, []step{{"", "stats", 0, `0 keys|1   1d 1h        0       -         0     0       -  "stripe"|list --failed`}})
 
 		seedInbox(t, dsn,
 			seedMessage{source: "github", id: "1", failedAt: failedAt.Add(-day)},
@@ -57,7 +57,7 @@ func TestStatsMarksLowerBounds(t *testing.T) {
 	command.SetErr(&out)
 	printBacklog(command, triage.Backlog{Sources: []triage.SourceBacklog{
 		{Source: "large", Failures: 7, Dead: 100_000, Capped: true},
-		{Source: "small", Dead: 3},
+		{Source: "small", Pending: 9, Retrying: 4, Dead: 3},
 	}})
-	lookupCase{want: words(" 7 ", " 0 ", " 100,000+ ", `"large"`, " 3 ", `"small"`, "lower bound")}.checkOutput(t, out.String())
+	lookupCase{want: words(" 7 ", " 0 ", " 100,000+ ", `"large"`, " 9 ", " 4 ", " 3 ", `"small"`, "lower bound")}.checkOutput(t, out.String())
 }
