@@ -195,24 +195,16 @@ func parsePreamble(t *testing.T, text string) preamble {
 	return preamble{packages: value("packages"), declarations: value("declarations"), function: value("function")}
 }
 
-// parsePage returns the files to compile for each Go block of a page. A test file in package main is compiled with the
-// program that precedes it, and any other block with the preamble's declarations.
+// parsePage returns each Go block of a page together with the preamble's declarations. It omits the files of TestQuickStart.
 func (p preamble) parsePage(t *testing.T, files *token.FileSet, name, text string) (programs [][]*ast.File) {
 	t.Helper()
-	var mainFile *ast.File
 	for _, at := range block.FindAllStringSubmatchIndex(text, -1) {
-		line := fmt.Sprintf("\n//line %s:%d\n", name, 1+strings.Count(text[:at[2]], "\n"))
 		code := text[at[2]:at[3]]
-		snippet := p.parse(t, files, line+code)
-		inPackageMain := strings.HasPrefix(code, "package main\n")
-		testsProgram := inPackageMain && mainFile != nil && strings.Contains(code, "\nfunc Test")
-		if testsProgram {
-			programs = append(programs, []*ast.File{snippet, mainFile})
+		if name == "README.md" && strings.HasPrefix(code, "package main\n") {
 			continue
 		}
-		if inPackageMain {
-			mainFile = snippet
-		}
+		line := fmt.Sprintf("\n//line %s:%d\n", name, 1+strings.Count(text[:at[2]], "\n"))
+		snippet := p.parse(t, files, line+code)
 		shared := p.parse(t, files, p.declarations)
 		shared.Name = snippet.Name
 		programs = append(programs, []*ast.File{snippet, shared})
