@@ -186,6 +186,24 @@ func TestRecorderFindsSideEffects(t *testing.T) {
 	}
 }
 
+func TestRecorderListsHTTPCallsWithoutTheirQuery(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	server := startEmptyServer(t)
+	r := Record(t, openShop(t), WithExempt("127.0.0.1"))
+	_, err := idempotency.Do(r.DB(), "shop", "evt_0", nil, func(*gorm.DB) error {
+		response, err := (&http.Client{Transport: r.Transport(nil)}).Get(server.URL + "/send?token=secret")
+		if err != nil {
+			return err
+		}
+		return response.Body.Close()
+	})
+	isCall := func(s Statement) bool { return s.Text == "GET "+server.URL+"/send" && s.Beside == "shop evt_0" }
+	if err != nil || !slices.ContainsFunc(r.Statements(), isCall) {
+		t.Errorf("got %+v and error %v, want a GET of /send while the key is held", r.Statements(), err)
+	}
+}
+
 // The handler also sends the same SQL correctly, inside its transaction. The failure must not blame that line.
 func TestFailureNamesTheOffendingLine(t *testing.T) {
 	t.Parallel()

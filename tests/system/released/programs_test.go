@@ -52,7 +52,8 @@ func TestQuickStart(t *testing.T) {
 	t.Cleanup(func() { _ = server.Wait() }) // The end of the test's context kills it.
 
 	for range 2 {
-		response, err := output(exec.Command("curl", "--retry-connrefused", "--retry", "6", address+"/events/evt_1", "-d", "item=tea"))
+		curl := exec.Command("curl", "--disable", "--noproxy", "*", "--retry-connrefused", "--retry", "6", address+"/events/evt_1", "-d", "item=tea")
+		response, err := output(curl)
 		requireNoError(t, err)
 		requireSame(t, `{"ID":1,"Item":"tea"}`, response)
 	}
