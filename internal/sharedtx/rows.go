@@ -56,7 +56,7 @@ type resultSet struct {
 // open sends the query. It requires the connection lock.
 func (r *rows) open(ctx context.Context, sub *Subtx, query string, args []any) (err error) {
 	r.subtx = sub
-	r.target, err = sub.t.targetOf(ctx, query, args)
+	r.target, err = sub.targetOf(ctx, query, args)
 	if err != nil {
 		return err
 	}

@@ -27,7 +27,7 @@ func savepointName(number int) string { return "idempotency_" + strconv.Itoa(num
 
 // setSavepoint creates a savepoint. It first releases the unowned savepoints at the top of the stack, so that they do
 // not accumulate.
-func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx, label string) error {
+func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx) error {
 	depth := t.savepoints.neededDepth()
 	statement := Savepoint(depth + 1)
 	if depth < len(t.savepoints.stack) {
@@ -42,7 +42,7 @@ func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx, label stri
 		return err
 	}
 	t.savepoints.recordRelease(depth)
-	t.savepoints.stack = append(t.savepoints.stack, savepoint{label: label, owner: owner})
+	t.savepoints.stack = append(t.savepoints.stack, savepoint{owner: owner})
 	return nil
 }
 
@@ -81,7 +81,7 @@ func (t *Transaction) execControl(ctx context.Context, sub *Subtx, statement str
 	defer cancel()
 	_, err := t.Conn.ExecContext(ctx, statement)
 
-	// As after the root's other errors, the server then prevents the commit, until a rollback to a direct savepoint.
+	// As after the root's other errors, the server then prevents the commit, until a rollback to a caller's savepoint.
 	abortedOnServer := t.Dialect.ErrorAbortsTx() && t.Dialect.IsFromServer(err)
 	if abortedOnServer && sub != nil && sub.isUnprotectedRoot() {
 		return err

@@ -62,7 +62,7 @@ func (t *Transaction) acquireWriteAccess(ctx context.Context, sub *Subtx, query 
 		err := t.wait(ctx, w)
 		var timeout waitTimeoutError
 		if errors.As(err, &timeout) {
-			sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
+			_ = sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
 		}
 		if err != nil {
 			return err

@@ -17,20 +17,10 @@ import (
 // handle from which it was built.
 func TestRawWriteBeforeAStoresRollback(t *testing.T) {
 	t.Parallel()
-	for name, c := range map[string]struct {
-		handle             func(gormDB, tx *gorm.DB) (gorm.ConnPool, error)
-		isLostOnPostgreSQL bool
-	}{
-		"Tx": {
-			handle: func(_, tx *gorm.DB) (gorm.ConnPool, error) { return idempotency.Tx(tx) },
-		},
-		"ConnPool of gormDB": {
-			handle: func(gormDB, _ *gorm.DB) (gorm.ConnPool, error) { return gormDB.Statement.ConnPool, nil },
-		},
-		"ConnPool of tx": {
-			handle:             func(_, tx *gorm.DB) (gorm.ConnPool, error) { return tx.Statement.ConnPool, nil },
-			isLostOnPostgreSQL: true,
-		},
+	for name, handleOf := range map[string]func(gormDB, tx *gorm.DB) (gorm.ConnPool, error){
+		"Tx":                 func(_, tx *gorm.DB) (gorm.ConnPool, error) { return idempotency.Tx(tx) },
+		"ConnPool of gormDB": func(gormDB, _ *gorm.DB) (gorm.ConnPool, error) { return gormDB.Statement.ConnPool, nil },
+		"ConnPool of tx":     func(_, tx *gorm.DB) (gorm.ConnPool, error) { return tx.Statement.ConnPool, nil },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -40,7 +30,7 @@ func TestRawWriteBeforeAStoresRollback(t *testing.T) {
 				gormDB := newApplication(t, d, sql.LevelDefault).gormDB
 				_, err := idempotency.Do(gormDB.WithContext(t.Context()), "shop", "evt_1", nil, func(tx *gorm.DB) error {
 					requireNoError(t, gormDB.Take(&Wallet{}).Error)
-					handle, err := c.handle(gormDB, tx)
+					handle, err := handleOf(gormDB, tx)
 					requireNoError(t, err)
 					_, err = handle.ExecContext(tx.Statement.Context, pendingPayment)
 					requireNoError(t, err)
@@ -53,9 +43,8 @@ func TestRawWriteBeforeAStoresRollback(t *testing.T) {
 				})
 				requireNoError(t, err)
 
-				wantLost := c.isLostOnPostgreSQL && testdb.Of(t).Has(testdb.PostgreSQL)
-				if isLost := d.number(payments) == 0; isLost != wantLost {
-					t.Errorf("the write is lost: got %t, want %t", isLost, wantLost)
+				if got := d.number(payments); got != 1 {
+					t.Errorf("got %v payments, want 1", got)
 				}
 			})
 		})

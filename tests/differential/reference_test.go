@@ -39,8 +39,6 @@ type referenceReport struct {
 	omittedBy []string
 	// rolledBackOuterNote reports that a transaction or a savepoint may have rolled back one of outerNotes.
 	rolledBackOuterNote bool
-	// savepointStatementFailed reports an error of a rollbackTo or a release.
-	savepointStatementFailed bool
 }
 
 func runOnReference(tb *tables, p program) (outcome, referenceReport) {
@@ -162,9 +160,6 @@ func (r *reference) runStep(f frame, s step, run func() error) (ran bool, err er
 	}
 	if err == nil && s.operation.createsNote && at.bypassesTransaction(s) {
 		r.outerNotes = append(r.outerNotes, outerNote{id: s.id, handlerID: f.handlerID})
-	}
-	if err != nil && (s.operation == rollbackTo || s.operation == release) {
-		r.report.savepointStatementFailed = true
 	}
 	return true, err
 }

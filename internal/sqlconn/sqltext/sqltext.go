@@ -34,15 +34,32 @@ func (s Syntax) IsSavepoint(query string) bool {
 	l := s.lexer(query)
 	found := false
 	for first := range l.statements() {
-		switch {
-		case first.is("SAVEPOINT", "RELEASE"):
-		case first.is("ROLLBACK") && l.isRollbackToSavepoint():
-		default:
+		if !l.isSavepoint(first) {
 			return false
 		}
 		found = true
 	}
 	return found && !l.malformed
+}
+
+// HasSavepointAmongOthers reports whether query has several statements, of which one is a SAVEPOINT, RELEASE or ROLLBACK TO.
+func (s Syntax) HasSavepointAmongOthers(query string) bool {
+	if !strings.Contains(query, ";") {
+		return false
+	}
+	l := s.lexer(query)
+	statements := 0
+	found := false
+	for first := range l.statements() {
+		statements++
+		found = found || l.isSavepoint(first)
+	}
+	return found && statements > 1
+}
+
+// isSavepoint reports whether the statement that begins with first is a SAVEPOINT, RELEASE or ROLLBACK TO.
+func (l *lexer) isSavepoint(first token) bool {
+	return first.is("SAVEPOINT", "RELEASE") || (first.is("ROLLBACK") && l.isRollbackToSavepoint())
 }
 
 // The verbs that ParseSavepoint returns.

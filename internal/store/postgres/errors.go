@@ -3,7 +3,6 @@ package postgres
 import (
 	"cmp"
 	"context"
-	"database/sql"
 	"database/sql/driver"
 	"errors"
 	"fmt"
@@ -289,9 +288,6 @@ func (Dialect) CommitError(err error) error {
 		return fmt.Errorf("idempotency: commit: %w: %w", store.ErrIgnoredFailure, err)
 	case CertainlyRolledBack(err):
 		return fmt.Errorf("idempotency: commit: %w", err)
-	case errors.Is(err, sql.ErrTxDone):
-		return fmt.Errorf("%w: the transaction had already been ended by the handler, other code or a cancelled context: %w; %s",
-			store.ErrOutcomeUnknown, err, endedTxHint)
 	}
 	return fmt.Errorf("%w: %w", store.ErrOutcomeUnknown, err)
 }

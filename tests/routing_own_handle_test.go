@@ -1,0 +1,117 @@
+package tests
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"strings"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+// These tests cover what a handler can reach through its tx without GORM's callbacks.
+
+const insertOrderSQL = "INSERT INTO orders (event) VALUES ('e')"
+
+// execRaw sends a statement as sqlc or gorm.io/gen does.
+func execRaw(db *gorm.DB, statement string) error {
+	_, err := db.Statement.ConnPool.ExecContext(db.Statement.Context, statement)
+	return err
+}
+
+func TestHandlerThatIgnoresTheEndOfItsTransactionStoresNothing(t *testing.T) {
+	t.Parallel()
+	ends := map[string]func(tx *gorm.DB){
+		"Commit":           func(tx *gorm.DB) { tx.Commit() },
+		"Rollback":         func(tx *gorm.DB) { tx.Rollback() },
+		"Begin and Commit": func(tx *gorm.DB) { tx.Begin().Commit() },
+		"raw COMMIT":       func(tx *gorm.DB) { _ = execRaw(tx, "COMMIT") },
+		"raw ROLLBACK":     func(tx *gorm.DB) { _ = execRaw(tx, "ROLLBACK") },
+	}
+	eachOf(t, []string{"Do", "joined", "nested", "DoBatch", "Handler"}, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for name, end := range ends {
+			err := enter(db, name, func(tx *gorm.DB) error {
+				assertNoError(t, writeOrder(tx))
+				end(tx.WithContext(tx.Statement.Context))
+				_ = writeOrder(tx)
+				return nil
+			})
+			if err == nil || errors.Is(err, idempotency.ErrOutcomeUnknown) {
+				t.Errorf("%s: got error %v, want a rollback", name, err)
+			}
+			assertOrderCount(t, db, "e", 0)
+			assertKeyCount(t, db, "s", 0)
+		}
+	})
+}
+
+func TestRawWriteOutlastsAStoresFailedStatement(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		mustExec(t, db, "INSERT INTO orders (id, event) VALUES (1000, 'old')")
+		requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+			readThroughStore(t, db, tx)
+			assertNoError(t, execRaw(tx, insertOrderSQL))
+			if db.WithContext(tx.Statement.Context).Exec("INSERT INTO orders (id, event) VALUES (1000, 'old')").Error == nil {
+				t.Error("the duplicate was inserted")
+			}
+			return nil
+		}))
+		assertOrderCount(t, db, "e", 1)
+	})
+}
+
+// In plain GORM that pool is the application's, whose writes survive a rollback.
+func TestWriteOnThePoolOfTxIsRefused(t *testing.T) {
+	t.Parallel()
+	uses := map[string]func(ctx context.Context, pool *sql.DB) error{
+		"Exec": func(ctx context.Context, pool *sql.DB) error {
+			_, err := pool.ExecContext(ctx, insertOrderSQL)
+			return err
+		},
+		"Begin": func(ctx context.Context, pool *sql.DB) error {
+			_, err := pool.BeginTx(ctx, nil)
+			return err
+		},
+	}
+	eachOf(t, []string{"Do", "joined", "nested"}, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		for name, use := range uses {
+			err := enter(db, name, func(tx *gorm.DB) error {
+				pool, err := tx.DB()
+				requireNoError(t, err)
+				assertNoError(t, pool.PingContext(t.Context()))
+				assertError(t, use(t.Context(), pool), idempotency.ErrRefused)
+				return nil
+			})
+			assertError(t, err, idempotency.ErrRefused)
+			assertKeyCount(t, db, "s", 0)
+		}
+	})
+}
+
+// renamingTx is the transaction of a custom pool that rewrites statements.
+type renamingTx struct {
+	gorm.ConnPool
+	gorm.TxCommitter
+}
+
+func (tx *renamingTx) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
+	return tx.ConnPool.ExecContext(ctx, strings.Replace(query, "'e'", "'renamed'", 1), args...)
+}
+
+// The store for SQLite removes such a wrapper.
+func TestWrapperOfACustomPoolSeesTheStatementsOnTx(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openCustomPool(t, func(tx *sql.Tx) gorm.ConnPool { return &renamingTx{ConnPool: tx, TxCommitter: tx} })
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error { return tx.Exec(insertOrderSQL).Error }))
+		assertOrderCount(t, db, "renamed", 1)
+	}, testdb.Server)
+}
