@@ -89,6 +89,9 @@ func printFields(out io.Writer, columns int, fields []field) {
 func stateLine(event triage.Record) string {
 	switch event.State() {
 	case triage.Processed:
+		if event.Row.CompletedAt == nil {
+			return "incomplete: writes may be missing; see docs/reference/transactions.md#incomplete-keys"
+		}
 		return "processed"
 	case triage.InFlight:
 		return "in flight: its key is held by " + sanitize.Line(event.Holder.Description)
@@ -230,7 +233,7 @@ func keyFields(key *store.Record, d *description) []field {
 func responseLine(key *store.Record) string {
 	switch {
 	case key.CompletedAt == nil:
-		return "none: other code inserted this key and left it incomplete, so every delivery is rejected as in flight"
+		return "none: the key is incomplete, so every delivery is rejected as in flight"
 	case key.Status == nil:
 		return "none stored: duplicates receive 200 with no body"
 	}

@@ -38,6 +38,9 @@ func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx) error {
 			return err
 		}
 	}
+	if guard := t.commitGuard(); guard != nil && len(t.savepoints.stack) == 0 {
+		statement = guard.SetCommitGuard() + "; " + statement
+	}
 	if err := t.execControl(ctx, owner, statement); err != nil {
 		return err
 	}
@@ -52,7 +55,11 @@ func (t *Transaction) releaseUnowned(ctx context.Context) error {
 	if depth == len(t.savepoints.stack) {
 		return nil
 	}
-	if err := t.execControl(ctx, nil, ReleaseSavepoint(depth+1)); err != nil {
+	statement := ReleaseSavepoint(depth + 1)
+	if guard := t.commitGuard(); guard != nil && depth == 0 {
+		statement += "; " + guard.LiftCommitGuard()
+	}
+	if err := t.execControl(ctx, nil, statement); err != nil {
 		return err
 	}
 	t.savepoints.recordRelease(depth)
@@ -88,11 +95,21 @@ func (t *Transaction) execControl(ctx context.Context, sub *Subtx, statement str
 	}
 	if err != nil {
 		err = store.MarkIfConnectionLost(err)
-		reason := reasonSavepointFailed
-		if t.Dialect.IsTxAborted(err) {
-			reason = reasonAbortedEarlier
-		}
-		t.markRollbackOnly(reason, err)
+		t.failControl(err)
 	}
 	return err
+}
+
+// failControl marks the transaction rollback-only after one of the package's own statements has failed.
+func (t *Transaction) failControl(err error) {
+	isTemporary := t.Dialect.IsTransient(err) || t.Dialect.IsInterrupted(err)
+	lostSavepoint := t.Dialect.IsFromServer(err) && !isTemporary
+	switch {
+	case t.Dialect.IsTxAborted(err):
+		t.markRollbackOnly(reasonAbortedEarlier, err)
+	case lostSavepoint && t.isExposed():
+		t.markRollbackOnly(reasonEndedMidway, err)
+	default:
+		t.markRollbackOnly(reasonSavepointFailed, err)
+	}
 }

@@ -31,7 +31,7 @@ type Row struct {
 	Response  Response
 	ClaimedAt time.Time
 
-	// Complete is false if code other than this library wrote the row and left completed_at NULL.
+	// Complete is false if completed_at is NULL: see ErrIncompleteKey. Other code may also have written such a row.
 	Complete bool
 }
 

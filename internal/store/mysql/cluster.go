@@ -74,10 +74,10 @@ func (b *beginner) join(ctx context.Context) (*sql.Tx, error) {
 }
 
 // explainLostTx takes the reason why the transaction that a call has joined accepts no more statements. Galera reports
-// a conflict only to the next statement. If that was the probe of TxEnded, the reason does not show the conflict.
+// a conflict only to the next statement. If that was the probe of CheckTxOpen, the reason does not show the conflict.
 func (b *beginner) explainLostTx(ctx context.Context, reason error) error {
 	unexplained := b.params.InCallerTx && ctx.Err() == nil && !b.store.IsTransient(reason)
-	if unexplained && b.isOnGalera(ctx) && b.store.TxEnded(ctx, gormconn.Unwrap(b.params.Conn)) {
+	if unexplained && b.isOnGalera(ctx) && b.store.CheckTxOpen(ctx, gormconn.Unwrap(b.params.Conn)) != nil {
 		return asConflict(reason)
 	}
 	return reason

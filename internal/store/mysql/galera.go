@@ -96,7 +96,7 @@ func checkTxOpen(ctx context.Context, tx gorm.ConnPool) error {
 
 // checkAfterResult is checkTxOpen without a SELECT, which would replace the query's FOUND_ROWS. It takes two round trips.
 func checkAfterResult(ctx context.Context, tx gorm.ConnPool) error {
-	if (Dialect{}).TxEnded(ctx, tx) {
+	if (Dialect{}).CheckTxOpen(ctx, tx) != nil {
 		return cmp.Or(ctx.Err(), errHiddenRollback)
 	}
 	return nil

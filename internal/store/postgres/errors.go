@@ -276,8 +276,6 @@ func isOutcomeUnknown(state string) bool {
 	return false
 }
 
-const endedTxHint = "if the handler calls Commit or Rollback, return nil or an error instead"
-
 // CommitError wraps an error of COMMIT. The result wraps store.ErrOutcomeUnknown unless the transaction was certainly
 // rolled back.
 func (Dialect) CommitError(err error) error {

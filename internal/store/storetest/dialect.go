@@ -74,21 +74,21 @@ func testFailedStatement(f *fixture) {
 	f.exec(tx, insertEffect, "before")
 	f.exec(tx, "SAVEPOINT before_error")
 	f.wantClass("a unique violation", f.tryExec(tx, insertEffect, "before"), errorClass{fromServer: true})
-	wantEqual(f, "TxEnded", f.store.TxEnded(f.ctx, tx), false)
+	f.noError("CheckTxOpen", f.store.CheckTxOpen(f.ctx, tx))
 
 	if f.store.ErrorAbortsTx() {
 		f.wantClass("the next statement", f.tryExec(tx, insertEffect, "after"), errorClass{fromServer: true, txAborted: true})
 		f.exec(tx, "ROLLBACK TO SAVEPOINT before_error")
 	}
 	f.exec(tx, insertEffect, "after")
-	f.wantEffects() // TxEnded has committed nothing.
+	f.wantEffects() // CheckTxOpen has committed nothing.
 	f.noError("commit", tx.Commit())
 	f.wantEffects("before", "after")
 
 	if !f.store.ErrorAbortsTx() { // Some errors then end the transaction, as this statement does.
 		tx = f.beginTx(f.reserveConn(), sql.LevelDefault)
 		f.exec(tx, "ROLLBACK")
-		wantEqual(f, "TxEnded after a rollback by the server", f.store.TxEnded(f.ctx, tx), true)
+		wantEqual(f, "open after a rollback by the server", f.store.CheckTxOpen(f.ctx, tx) == nil, false)
 	}
 }
 
@@ -122,7 +122,7 @@ func testDeadlock(f *fixture) {
 	f.wantClass("a deadlock", cmp.Or(errs...), errorClass{fromServer: true, transient: true})
 	for i, tx := range txs {
 		wantEnded := errs[i] != nil && !f.store.ErrorAbortsTx()
-		wantEqual(f, fmt.Sprintf("TxEnded after error %v", errs[i]), f.store.TxEnded(f.ctx, tx), wantEnded)
+		wantEqual(f, fmt.Sprintf("ended after error %v", errs[i]), f.store.CheckTxOpen(f.ctx, tx) != nil, wantEnded)
 	}
 }
 
