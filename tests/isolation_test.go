@@ -96,13 +96,14 @@ func TestConnectionIsolationProtectsInnerTransactions(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, _ := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
-		requireNoError(t, viaDo(db, "e", func(*gorm.DB) error {
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			store := db.WithContext(tx.Statement.Context)
 			return runConcurrently(20, func(int) error {
-				return db.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 2) })
+				return store.Transaction(func(tx *gorm.DB) error { return creditWallet(tx, 2) })
 			})
 		}))
 		assertBalance(t, db, 2, 20)
-	}, testdb.RowLocks, testdb.GoroutineFallback)
+	}, testdb.RowLocks)
 }
 
 // hasSnapshotIsolation reports whether db is on MariaDB with innodb_snapshot_isolation, as it is by default from 11.6.2.

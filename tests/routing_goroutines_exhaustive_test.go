@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -130,12 +129,9 @@ func TestHandlerLeaksNoGoroutines(t *testing.T) { //nolint:paralleltest // see a
 func TestGoroutineWithASiblingSpanJoins(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		if strings.HasSuffix(t.Name(), "/Handler") {
-			enter = viaRetryingHandler // The usual one cancels its own copy of the context.
-		}
-		logs := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
-		request := t.Context()
+		enter = withoutDisconnect(t, enter)
+		db := openDB(t, dbOptions{})
+		request := inRequest(t, db).Statement.Context
 		for _, result := range []error{errRollback, nil} {
 			err := enter(db.WithContext(withTraceID(request)), "e", func(*gorm.DB) error {
 				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(withTraceID(request))) }))
@@ -144,12 +140,11 @@ func TestGoroutineWithASiblingSpanJoins(t *testing.T) {
 			requireFailure(t, err, result)
 		}
 		assertOrderCount(t, db, "e", 1)
-		assertWarnings(t, logs, "if they are the handler's work, give them its context")
 	}, testdb.GoroutineFallback)
 }
 
 // The application's context has a custom type and no values. The tracer's value must not make it look unrelated.
-func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
+func TestTracedGoroutineWithACustomContextDoesNotEscape(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
@@ -159,7 +154,7 @@ func TestTracedGoroutineWithACustomContextJoins(t *testing.T) {
 		application := &frameworkContext{Context: context.Background()}
 		requireFailure(t, enter(db.WithContext(withTraceID(application)), "e", func(*gorm.DB) error {
 			for _, name := range []string{"Create", "Exec"} {
-				requireNoError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }))
+				assertError(t, onGoroutine(func() error { return lateWrites[name](db.WithContext(application)) }), idempotency.ErrRefused)
 			}
 			return errRollback
 		}), errRollback)

@@ -308,7 +308,8 @@ func TestKeptChainWorksAfterAPanic(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
-// GORM derives these handles from a statement that has joined the handler. They stay in its transaction on any goroutine.
+// GORM derives these handles from a statement that has joined the handler. With its context, they stay in its transaction on any
+// goroutine.
 func TestHandlesFromAStoresStatementStayInTheHandler(t *testing.T) {
 	t.Parallel()
 	eachChainSetting(t, func(t *testing.T, db *gorm.DB) {
@@ -339,7 +340,12 @@ func TestHandlesFromAStoresStatementStayInTheHandler(t *testing.T) {
 		} {
 			for handleName, handle := range globalHandles {
 				err := viaDo(db, "e", func(tx *gorm.DB) error {
-					assertNoError(t, write(handle(db, tx)))
+					err := write(handle(db, tx))
+					if isGuess := handleName == "no context" && name != "a batch with another context"; isGuess {
+						assertError(t, err, idempotency.ErrRefused)
+						return errRollback
+					}
+					assertNoError(t, err)
 					if count := countOrders(t, tx, "e"); count != 1 {
 						t.Errorf("%s, %s: got %d orders in the handler, want 1", name, handleName, count)
 					}
@@ -363,8 +369,8 @@ func TestBatchStaysInItsHandlerOnAWorkerOfAnotherOne(t *testing.T) {
 		older := startWorker(t)
 		err := viaDo(db, "starts the worker", func(*gorm.DB) error {
 			shared := startWorker(t)
-			handler := func(*gorm.DB) error {
-				return withBatchOfOrders(db, func(batch *gorm.DB) error {
+			handler := func(tx *gorm.DB) error {
+				return withBatchOfOrders(db.WithContext(tx.Statement.Context), func(batch *gorm.DB) error {
 					return errors.Join(shared.run(writeOrder, batch), shared.run(writeInTransaction, batch))
 				})
 			}

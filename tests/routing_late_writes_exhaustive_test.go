@@ -17,7 +17,8 @@ import (
 func TestGoroutineOfAFailedInnerDeliveryIsRejectedOnce(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
+		enter = withoutDisconnect(t, enter)
+		db := inRequest(t, openDB(t, dbOptions{}))
 		for name, lateWrite := range lateWrites {
 			requireFailure(t, enter(db, name, func(tx *gorm.DB) error {
 				w := workerOfFailedDelivery(t, tx)
@@ -39,7 +40,8 @@ func TestGoroutineOfAFailedInnerDeliveryIsRejectedOnce(t *testing.T) {
 func TestOpenTransactionOfAFailedInnerDeliveryCannotCommit(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db := openDB(t, dbOptions{})
+		enter = withoutDisconnect(t, enter)
+		db := inRequest(t, openDB(t, dbOptions{}))
 		requireNoError(t, enter(db, "outer", func(tx *gorm.DB) error {
 			var retained *gorm.DB
 			requireError(t, viaDo(tx, "inner", func(*gorm.DB) error {

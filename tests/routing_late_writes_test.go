@@ -133,7 +133,7 @@ func TestGoroutineOfAFailedInnerDeliveryMayServeTheOuterHandler(t *testing.T) {
 func TestWorkerInATransactionIsRejectedOnlyOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
+		db := inRequest(t, openDB(t, dbOptions{}))
 		// openTransaction leaves a worker of a failed delivery in a transaction that has only read.
 		openTransaction := func() (w worker, retained *gorm.DB) {
 			requireError(t, viaDo(db, "inner", func(*gorm.DB) error {
@@ -198,7 +198,7 @@ func TestWorkerOfAFailedAttemptServesTheNextOne(t *testing.T) {
 func TestWorkerOfAFailedInnerDeliveryGetsATxTheSecondTime(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
+		db := inRequest(t, openDB(t, dbOptions{}))
 		requireNoError(t, viaDo(db, "outer", func(tx *gorm.DB) error {
 			w := workerOfFailedDelivery(t, tx)
 			requireError(t, w.run(getTx, db), idempotency.ErrNoScope)

@@ -173,7 +173,7 @@ func TestHandlerKeepsItsDatabase(t *testing.T) {
 					requireFailure(t, enter(db, id, func(tx *gorm.DB) error {
 						store := globalHandle(db, tx)
 						return errors.Join(write(tx), write(store), store.Transaction(write), store.Connection(write),
-							onGoroutine(func() error { return write(store) }), failure)
+							onGoroutine(func() error { return write(db.WithContext(tx.Statement.Context)) }), failure)
 					}), failure)
 				}
 				assertOrderCount(t, observers[name], id, 5)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"runtime/pprof"
-	"strings"
 	"testing"
 
 	"gorm.io/gorm"
@@ -53,7 +52,7 @@ func TestSharedWorkerKeepsWritesOfOtherRequests(t *testing.T) {
 	})
 }
 
-func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
+func TestGoroutineIsRefusedUnlessItsContextIsUnrelated(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
@@ -70,34 +69,12 @@ func TestGoroutineJoinsUnlessItsContextIsUnrelated(t *testing.T) {
 				withTraceID(caller),
 				context.WithoutCancel(caller),
 			} {
-				requireNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }))
+				assertError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }), idempotency.ErrRefused)
 			}
 			requireNoError(t, writeOrder(db.WithContext(withTraceID(context.Background())))) // The handler's own goroutine always joins.
 			return errRollback
 		}), errRollback)
 		assertOrderCount(t, db, "e", 0)
-	}, testdb.GoroutineFallback)
-}
-
-func TestDiscardedWriteOfAGoroutineIsLogged(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		logs := &logRecorder{}
-		db := openDB(t, dbOptions{gorm: gorm.Config{Logger: logs}})
-		requireNoError(t, enter(db, "commits", func(*gorm.DB) error {
-			return onGoroutine(func() error { return writeOrder(db) })
-		}))
-		requireFailure(t, enter(db, "fails", func(tx *gorm.DB) error {
-			requireNoError(t, writeOrder(db))
-			requireNoError(t, onGoroutine(func() error {
-				return errors.Join(writeOrder(tx), db.Find(&[]order{}).Error, db.Create(&order{}).Error)
-			}))
-			return errRollback
-		}), errRollback)
-		warnings := strings.Join(logs.linesAt("warn"), "\n")
-		if strings.Count(warnings, "_test.go:") != 1 || !strings.Contains(warnings, "propagation_test.go:") {
-			t.Errorf("got warnings %q, want one call site in this file", warnings)
-		}
 	}, testdb.GoroutineFallback)
 }
 

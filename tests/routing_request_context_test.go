@@ -46,10 +46,9 @@ func TestHooksSeeTheApplicationsContext(t *testing.T) {
 			}).Create(&auditedOrder{}).Error
 		}
 		requireNoError(t, enter(db, "e", func(*gorm.DB) error {
-			requireNoError(t, create())
-			return onGoroutine(create)
+			return create()
 		}))
-		assertOrderCount(t, db, "ann", 2)
+		assertOrderCount(t, db, "ann", 1)
 	}, testdb.GoroutineFallback)
 }
 
@@ -81,14 +80,40 @@ func serveOverHTTP(t *testing.T, handler http.HandlerFunc, version httpVersion) 
 	}
 }
 
-// The application does not pass the request's context to Do, but the handler's goroutine uses it.
+// inRequest returns db with a context like that of an HTTP request. It lets the goroutines of a handler on db join without
+// the handler's context.
+func inRequest(t *testing.T, db *gorm.DB) *gorm.DB {
+	return db.WithContext(context.WithValue(t.Context(), http.ServerContextKey, new(http.Server)))
+}
+
 func TestGoroutineWithTheCallersRequestJoins(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		handler := func(_ http.ResponseWriter, r *http.Request) {
+			assertError(t, viaDo(db.WithContext(withTraceID(r.Context())), "e", func(tx *gorm.DB) error {
+				for _, ctx := range []context.Context{r.Context(), withTraceID(r.Context())} {
+					assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(ctx)) }))
+				}
+				assertOrderCount(t, tx, "e", 2)
+				return errRollback
+			}), errRollback)
+		}
+		for _, version := range []httpVersion{http1, http2} {
+			serveOverHTTP(t, handler, version)("/")
+		}
+		assertOrderCount(t, db, "e", 0)
+	}, testdb.GoroutineFallback)
+}
+
+// The application does not pass the request's context to Do, but the handler's goroutine uses it.
+func TestGoroutineWithARequestThatTheCallLacksIsRefused(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		handler := func(_ http.ResponseWriter, r *http.Request) {
 			assertError(t, viaDo(db, "e", func(*gorm.DB) error {
-				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(r.Context())) }))
+				assertError(t, onGoroutine(func() error { return writeOrder(db.WithContext(r.Context())) }), idempotency.ErrRefused)
 				return errRollback
 			}), errRollback)
 		}
@@ -126,7 +151,7 @@ func TestWorkerKeepsWritesOfOtherHTTPRequests(t *testing.T) {
 }
 
 // The call's context and the goroutine's both derive from the request's, which must not be mistaken for the connection's.
-func TestGoroutineWithASiblingOfTheRequestsContextJoins(t *testing.T) {
+func TestGoroutineWithASiblingOfTheRequestsContextIsRefused(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
@@ -136,7 +161,7 @@ func TestGoroutineWithASiblingOfTheRequestsContextJoins(t *testing.T) {
 			writeCtx, cancelWrite := context.WithCancel(r.Context())
 			defer cancelWrite()
 			assertError(t, viaDo(db.WithContext(callCtx), "e", func(*gorm.DB) error {
-				assertNoError(t, onGoroutine(func() error { return writeOrder(db.WithContext(writeCtx)) }))
+				assertError(t, onGoroutine(func() error { return writeOrder(db.WithContext(writeCtx)) }), idempotency.ErrRefused)
 				return errRollback
 			}), errRollback)
 		}
@@ -185,12 +210,14 @@ func TestContextOnlyFindsTheHandlerInTheCallersTransaction(t *testing.T) {
 }
 
 // A tracer that is registered after the plugin replaces the context just before GORM sends a statement.
-func TestWriteWithATracedStatementsContextJoins(t *testing.T) {
+func TestWriteWithATracedStatementsContextDoesNotEscape(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, dbOptions{})
 		startSpan := func(db *gorm.DB) { db.Statement.Context = withTraceID(db.Statement.Context) }
-		audit := func(statement *gorm.DB) { assertNoError(t, writeOrder(db.WithContext(statement.Statement.Context))) }
+		audit := func(statement *gorm.DB) {
+			assertError(t, writeOrder(db.WithContext(statement.Statement.Context)), idempotency.ErrRefused)
+		}
 		requireNoError(t, db.Callback().Query().Before("gorm:query").Register("tracer", startSpan))
 		requireNoError(t, db.Callback().Query().After("gorm:after_query").Register("audit", audit))
 		requireError(t, viaDo(db.WithContext(withTraceID(t.Context())), "e", func(*gorm.DB) error {

@@ -18,7 +18,8 @@
 //     recognisably belongs to other work (scopeByGoroutine). If the goroutine is running a handler, the statement comes
 //     from it whatever the context (runningScope). Config.ContextOnly disables this rule.
 //  4. Same pool. If rule 2 or 3 found a handler, and the handle uses that handler's pool, the statement runs in the
-//     handler's transaction (Router.runInHandlerTx).
+//     handler's transaction (Router.runInHandlerTx). If the handler has merely started its goroutine, that is a guess, on which
+//     only an early read joins (guess.go).
 //  5. Another pool or transaction. If rule 2 or 3 found a handler, but the handle uses another pool or is in an
 //     unrelated transaction, the statement cannot join. A read runs on its own connection. A write is rejected, unless
 //     foreign writes are allowed or only an inherited goroutine, and not the context, links it to the handler
@@ -44,9 +45,10 @@
 //   - callbacks.go registers the GORM callbacks that call it, and pool.go handles the calls for which GORM has none.
 //   - attach.go moves a statement into its handler's transaction for rule 4, and a reused chain out of it again.
 //   - context.go has the context keys of rule 2. inherited.go and original_context.go implement rule 3.
+//   - guess.go delays or rejects a statement that may belong to another request.
 //   - database.go tells rule 4 from rule 5, also for handles that share a gorm.Config, and resolver.go for dbresolver.
 //   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.
-//   - begin.go rejects the statements that follow a failed Begin, whose Commit would store the key without them.
+//   - begin.go rejects the statements that follow a failed Begin, whose Commit would end a caller's transaction.
 //   - escaped.go logs the writes that a rollback cannot reach.
 //
 // The life of a call:

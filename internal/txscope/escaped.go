@@ -29,6 +29,26 @@ func (w *Warnings) First(topic string) bool {
 	return !logged
 }
 
+// writeSites is a set of lines of the program that have sent writes.
+type writeSites struct {
+	mu    sync.Mutex
+	lines []string
+}
+
+func (w *writeSites) add(line string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if !slices.Contains(w.lines, line) {
+		w.lines = append(w.lines, line)
+	}
+}
+
+func (w *writeSites) all() []string {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.lines)
+}
+
 // recordEscape examines a statement that is about to run outside every handler's transaction.
 func recordEscape(db *gorm.DB, op operation) {
 	starter := OwnerOf(sharedtx.Current())
@@ -74,6 +94,15 @@ func contextOnlyHandlersOf(ctx context.Context) []*Scope {
 	return slices.DeleteFunc(candidates, func(s *Scope) bool {
 		return s != onThisGoroutine && !slices.ContainsFunc(s.callerLineages(), own.SharesWorkWith)
 	})
+}
+
+// propagateEscapedWrites passes the writes of a successful handler to the enclosing one, which may still fail.
+func (s *Scope) propagateEscapedWrites() {
+	if outer := s.Outer(); outer != nil {
+		for _, line := range s.escapedWrites.all() {
+			outer.escapedWrites.add(line)
+		}
+	}
 }
 
 // logEscapedWrites is called when the handler has been rolled back.

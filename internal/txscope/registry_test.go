@@ -89,7 +89,7 @@ func routingAllocations(t *testing.T) float64 {
 	return testing.AllocsPerRun(100, func() {
 		beforeAll(db)
 		beforeSend(db)
-		resolvePool(db.Statement.Context, pool)
+		resolvePool(db.Statement.Context, pool, "")
 		finishDirect(db)
 		afterAll(db)
 	})

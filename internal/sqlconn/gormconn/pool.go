@@ -12,8 +12,8 @@ type Pool struct {
 	*sql.DB
 
 	// ResolveFunc returns the pool that a call must run on, and a function to call afterwards. ctx is nil when GORM asks
-	// for the underlying *sql.DB.
-	ResolveFunc func(ctx context.Context, pool *sql.DB) (target *sql.DB, release func())
+	// for the underlying *sql.DB. query is empty if the call has no SQL.
+	ResolveFunc func(ctx context.Context, pool *sql.DB, query string) (target *sql.DB, release func())
 
 	// BeginTxFunc routes and begins a transaction.
 	BeginTxFunc func(ctx context.Context, pool *sql.DB, opts *sql.TxOptions) (*sql.Tx, error)
@@ -37,28 +37,28 @@ func (p *Pool) BeginTx(ctx context.Context, opts *sql.TxOptions) (*sql.Tx, error
 
 // ExecContext implements gorm.ConnPool.
 func (p *Pool) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	target, release := p.ResolveFunc(ctx, p.DB)
+	target, release := p.ResolveFunc(ctx, p.DB, query)
 	defer release()
 	return target.ExecContext(ctx, query, args...)
 }
 
 // QueryContext implements gorm.ConnPool.
 func (p *Pool) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
-	target, release := p.ResolveFunc(ctx, p.DB)
+	target, release := p.ResolveFunc(ctx, p.DB, query)
 	defer release()
 	return target.QueryContext(ctx, query, args...)
 }
 
 // QueryRowContext implements gorm.ConnPool.
 func (p *Pool) QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row {
-	target, release := p.ResolveFunc(ctx, p.DB)
+	target, release := p.ResolveFunc(ctx, p.DB, query)
 	defer release()
 	return target.QueryRowContext(ctx, query, args...)
 }
 
 // GetDBConn implements gorm.GetDBConnector, which gorm.DB.DB uses to find the *sql.DB.
 func (p *Pool) GetDBConn() (*sql.DB, error) {
-	target, release := p.ResolveFunc(nil, p.DB)
+	target, release := p.ResolveFunc(nil, p.DB, "")
 	defer release()
 	return target, nil
 }
@@ -69,7 +69,7 @@ func (p *Pool) GetDBConn() (*sql.DB, error) {
 func (p *Pool) Begin() (*sql.Tx, error) { return p.BeginTx(context.Background(), nil) }
 
 func (p *Pool) Conn(ctx context.Context) (*sql.Conn, error) {
-	target, release := p.ResolveFunc(ctx, p.DB)
+	target, release := p.ResolveFunc(ctx, p.DB, "")
 	defer release()
 	return target.Conn(ctx)
 }

@@ -279,9 +279,10 @@ func writes(s *fixture) {
 func unawaited(s *fixture) {
 	null := slowNull{reached: make(chan struct{})}
 	done := make(chan error)
-	result, err := s.do("e", nil, func(*gorm.DB) error {
+	result, err := s.do("e", nil, func(tx *gorm.DB) error {
+		store := s.pool.Session(&gorm.Session{Context: tx.Statement.Context, SkipDefaultTransaction: true})
 		go func() {
-			done <- s.pool.Session(&gorm.Session{SkipDefaultTransaction: true}).Table("effects").Create(map[string]any{"event": s.source + "e", "ref": null}).Error
+			done <- store.Table("effects").Create(map[string]any{"event": s.source + "e", "ref": null}).Error
 		}()
 		<-null.reached
 		return nil

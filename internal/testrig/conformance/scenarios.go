@@ -52,7 +52,7 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 	handler := func(tx *gorm.DB) error {
 		var wg sync.WaitGroup
 		for range writers {
-			wg.Go(func() { _ = write(db) })
+			wg.Go(func() { _ = write(db.WithContext(tx.Statement.Context)) })
 		}
 		wg.Wait()
 		requireFailure(t, db.Exec("INSERT INTO nowhere VALUES (1)").Error, nil, "nowhere")
