@@ -250,7 +250,6 @@ func TestSwitchOnAnEnclosingHandleBelongsToTheInnerHandler(t *testing.T) {
 			for _, handler := range []func(*gorm.DB) error{
 				deliverBoth,
 				func(*gorm.DB) error { return db.Transaction(deliverBoth) },
-				func(tx *gorm.DB) error { return deliverBoth(db.WithContext(tx.Statement.Context)) },
 			} {
 				requireError(t, entryPoints[around](db, "around", handler), idempotency.ErrUnsupported)
 			}
@@ -308,7 +307,7 @@ func TestLocalSearchPathLastsUntilTheCommit(t *testing.T) {
 }
 
 // The second call starts while the first handler is running, and waits for the transaction until that has returned.
-func TestWaitingCallNoticesThatTheKeyTableMoved(t *testing.T) {
+func TestWaitingCallUsesTheRestoredKeyTable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
@@ -328,9 +327,9 @@ func TestWaitingCallNoticesThatTheKeyTableMoved(t *testing.T) {
 					synctest.Wait()
 					return switchesToAcme["SET LOCAL"](tx)
 				}))
-				requireError(t, <-second, idempotency.ErrUnsupported)
-				return tx.Exec("SET LOCAL search_path TO public").Error
+				return <-second
 			}))
+			requireReplay(t, db, "second")
 		})
 	}, testdb.PostgreSQL)
 }

@@ -59,7 +59,7 @@ func (s *copyIn) flush(ctx context.Context) (driver.Result, error) {
 		s.markSent()
 	}
 	var result driver.Result
-	err := s.conn.run(ctx, s.query, func(sub *Subtx, _ access) (err error) {
+	err := s.conn.run(ctx, s.query, nil, func(sub *Subtx, _ access) (err error) {
 		result, err = sendCopy(ctx, sub.t.Conn, s.query, buffered)
 		return err
 	})

@@ -29,7 +29,8 @@ const (
 // fakePostgres is the dialect of fakeConn and stubConn.
 type fakePostgres struct{ store.Dialect }
 
-func (fakePostgres) IsTransient(error) bool { return false }
+func (fakePostgres) IsTransient(error) bool   { return false }
+func (fakePostgres) IsInterrupted(error) bool { return false }
 func (fakePostgres) IsFromServer(err error) bool {
 	return errors.Is(err, errRejected) || errors.Is(err, errAborted)
 }

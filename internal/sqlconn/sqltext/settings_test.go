@@ -2,6 +2,7 @@ package sqltext
 
 import (
 	"database/sql"
+	"slices"
 	"testing"
 )
 
@@ -51,6 +52,28 @@ func TestChangesDatabase(t *testing.T) {
 	} {
 		if got := ChangesDatabase(query); got != want {
 			t.Errorf("ChangesDatabase(%q) = %t, want %t", query, got, want)
+		}
+	}
+}
+
+func TestLocalSettings(t *testing.T) {
+	t.Parallel()
+	args := []any{"App.Tenant", "acme", true, false}
+	for query, want := range map[string][]string{
+		"SET LOCAL app.tenant = 'a'; set local Role reader":           {"app.tenant", "role"},
+		`SET LOCAL "app"."Tenant" TO 'a'`:                             {"app.tenant"},
+		"SET LOCAL SCHEMA 'a'; SET LOCAL TIME ZONE 'UTC'":             {"search_path", "timezone"},
+		"SET LOCAL SESSION AUTHORIZATION reader":                      {"role", "session_authorization"},
+		"SELECT set_config($1, $2, $3), set_config('a.b', $2, $4)":    {"app.tenant"},
+		"SELECT set_config('a.b', 'c', is_local) FROM t":              {"a.b"},
+		"SELECT set_config(key, value, true) FROM jsonb_each_text(1)": {""},
+		"SELECT set_config(key, value, FALSE) FROM t":                 nil,
+		"SET app.tenant = 'a'; SET CONSTRAINTS ALL DEFERRED":          nil,
+		"SET LOCAL TRANSACTION READ ONLY; SET LOCAL seed = 0.5":       nil,
+		"UPDATE t SET local = 'SET LOCAL a.b = 1'":                    nil,
+	} {
+		if got := LocalSettings(query, args); !slices.Equal(got, want) {
+			t.Errorf("LocalSettings(%q) = %q, want %q", query, got, want)
 		}
 	}
 }

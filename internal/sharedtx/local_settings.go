@@ -1,0 +1,153 @@
+package sharedtx
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
+)
+
+// On PostgreSQL, SET LOCAL lasts until the transaction ends, but a nested transaction is only a savepoint. Its rollback restores
+// the settings. This file makes its commit do so too, and keeps the statements of other handles from running as its tenant.
+//
+// The methods require the connection lock.
+
+// The reasons for rejecting a statement or a commit.
+const (
+	reasonUnknownSetting = "set_config has a computed name, so the setting cannot be restored when the store's transaction ends; " +
+		"pass the name as a literal or a parameter"
+	reasonForeignSetting = "another open transaction inside the handler has changed %s, which would apply here too; " +
+		"use that transaction's handle, or wait until it has ended"
+)
+
+// savedSetting is the value that a setting had before an open nested transaction changed it.
+type savedSetting struct {
+	store.Setting
+
+	tx *Subtx
+	// written reports that a statement may have written since the change.
+	written bool
+}
+
+// selectsTenant reports whether the setting can decide which rows a statement sees, as lock_timeout cannot. The name of an
+// application's own setting has a dot.
+func (s savedSetting) selectsTenant() bool {
+	return s.Name == "search_path" || s.Name == "role" || strings.Contains(s.Name, ".")
+}
+
+// seesForeignTenant reports whether a transaction that s does not belong to has changed the tenant. Even a read of s must then
+// wait for the transactions of other goroutines.
+func (s *Subtx) seesForeignTenant() bool {
+	return slices.ContainsFunc(s.t.settings, func(saved savedSetting) bool { return saved.selectsTenant() && !s.Within(saved.tx) })
+}
+
+// watchSettings must be called before a statement of s is sent. It returns an error if the statement must not run.
+func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mode access) error {
+	t := s.t
+	names := s.changedSettings(query, args)
+	if err := s.saveSettings(ctx, names); err != nil {
+		return err
+	}
+	if len(names) > 0 && sqltext.OnlySetsOrReads(query) {
+		return nil // The transaction may need several statements to choose its own tenant.
+	}
+	for i, saved := range t.settings {
+		if saved.selectsTenant() && !s.Within(saved.tx) && !t.isOverridden(i) {
+			return s.reject(fmt.Sprintf(reasonForeignSetting, saved.Name))
+		}
+		if mode == writeAccess {
+			t.settings[i].written = true
+		}
+	}
+	return nil
+}
+
+// isOverridden reports whether a later transaction has changed the saved setting at index again.
+func (t *Transaction) isOverridden(index int) bool {
+	return slices.ContainsFunc(t.settings[index+1:], func(later savedSetting) bool { return later.Name == t.settings[index].Name })
+}
+
+// settingsTx returns the transaction whose end restores a setting that s changes. A single statement changes it for its handler,
+// which has no tx behind a middleware.
+func (s *Subtx) settingsTx() *Subtx {
+	if s.isStatement {
+		return s.parent.logicalTx()
+	}
+	return s.logicalTx()
+}
+
+// changedSettings returns the names of the settings that a statement of s changes until a nested transaction ends.
+func (s *Subtx) changedSettings(query string, args []any) []string {
+	t := s.t
+	if _, hasSettings := t.Dialect.(store.LocalSettings); !hasSettings || !t.isOpen(s.settingsTx()) {
+		return nil
+	}
+	names := sqltext.LocalSettings(query, args)
+	if len(names) > 0 && mocked.Is(t.Pool) {
+		return nil
+	}
+	return names
+}
+
+// saveSettings reads those of the settings that the transaction of s has not changed yet.
+func (s *Subtx) saveSettings(ctx context.Context, names []string) error {
+	t := s.t
+	tx := s.settingsTx()
+	for _, name := range names {
+		if name == "" {
+			return s.reject(reasonUnknownSetting)
+		}
+		if slices.ContainsFunc(t.settings, func(saved savedSetting) bool { return saved.tx == tx && saved.Name == name }) {
+			continue
+		}
+		saved := savedSetting{tx: tx}
+		err := t.runStatement(ctx, s, "", writeAccess, func() (err error) { // The change itself uses the same savepoint.
+			saved.Setting, err = t.Dialect.(store.LocalSettings).ReadSetting(ctx, t.Conn, name)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+		t.settings = append(t.settings, saved)
+	}
+	return nil
+}
+
+// restoreSettings is called before s commits. It counts as a write, so that no other work's rollback can reverse it unnoticed.
+func (s *Subtx) restoreSettings() error {
+	t := s.t
+	var original []store.Setting
+	wroteAsTenant := false
+	for i, saved := range slices.Backward(t.settings) { // A role may be needed for the settings that were changed after it.
+		if saved.tx != s {
+			continue
+		}
+		if t.isOverridden(i) {
+			return s.reject(fmt.Sprintf(reasonForeignSetting, saved.Name))
+		}
+		original = append(original, saved.Setting)
+		wroteAsTenant = wroteAsTenant || (saved.written && saved.selectsTenant())
+	}
+	if len(original) == 0 {
+		return nil
+	}
+
+	const query = "COMMIT" // The supervisor sees the errors of the triggers as those of the commit.
+	dialect := t.Dialect.(store.LocalSettings)
+	c := conn{connector: connector{subtx: s}, begun: s}
+	ctx, done := c.supervise(s.ctx, query, nil)
+	err := t.runStatement(ctx, s, query, writeAccess, func() error {
+		if wroteAsTenant { // At the real commit, the triggers would lack the tenant.
+			if err := dialect.RunDeferredTriggers(ctx, t.Conn); err != nil {
+				return err
+			}
+		}
+		return dialect.RestoreSettings(ctx, t.Conn, original)
+	})
+	done(err)
+	return err
+}
