@@ -5,8 +5,8 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "ended-transaction-is-still-used",
 		file:  "internal/sharedtx/statement.go",
-		old:   "return t.Dialect.TxEnded(ctx, t.Conn)",
-		new:   "return ctx == nil",
+		old:   "return t.probe() != nil",
+		new:   "return false",
 		pkg:   "tests/stores",
 		tests: []string{"TestErrorThatEndsTheTransactionOnSQLite"},
 	},
@@ -93,8 +93,8 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "sqlite-rollback-is-not-detected",
 		file:  "internal/store/sqlite/store.go",
-		old:   `return !containsText(err, "within a transaction")`,
-		new:   "return err != nil && false",
+		old:   "case err == nil:\n\t\treturn errors.New(",
+		new:   "case false:\n\t\treturn errors.New(",
 		pkg:   "tests/stores",
 		tests: []string{"TestErrorThatEndsTheTransactionOnSQLite"},
 	},

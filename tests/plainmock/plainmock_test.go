@@ -102,12 +102,11 @@ func TestHandWrittenMockOfAReadThatTimesOut(t *testing.T) {
 	db, mock := open(t)
 	mock.ExpectBegin()
 	mock.ExpectQuery(`INSERT INTO "idempotency_keys"`).WillReturnRows(sqlmock.NewRows([]string{"claimed_at"}).AddRow(claimedAt))
+	mock.ExpectQuery(`SELECT count`).WillReturnError(context.DeadlineExceeded)
 	mock.ExpectCommit()
 
 	_, err := idempotency.Do(db, "shop", "e", nil, func(tx *gorm.DB) error {
-		expired, cancel := context.WithTimeout(tx.Statement.Context, 0)
-		defer cancel()
-		quiet := tx.Session(&gorm.Session{Context: expired, Logger: logger.Discard})
+		quiet := tx.Session(&gorm.Session{Logger: logger.Discard})
 		if err := quiet.Table("carts").Count(new(int64)).Error; !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("the read returned %v, want DeadlineExceeded", err)
 		}
