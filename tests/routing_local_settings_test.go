@@ -175,3 +175,45 @@ func TestDeferredTriggerRunsAsItsStoresTenant(t *testing.T) {
 		assertOrderCount(t, db, "e", 2)
 	}, testdb.PostgreSQL)
 }
+
+// The handler's own trigger needs its later write, and the store's needs a tenant.
+func TestStoresCommitRunsOnlyTheTriggersOfItsTables(t *testing.T) {
+	t.Parallel()
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db := openDB(t, dbOptions{})
+		mustExec(t, db, `CREATE TABLE ledger (amount int); CREATE TABLE audit (tenant text);
+			CREATE FUNCTION balance() RETURNS trigger LANGUAGE plpgsql AS $$
+			BEGIN ASSERT (SELECT sum(amount) FROM ledger) = 0; RETURN NULL; END $$;
+			CREATE CONSTRAINT TRIGGER balance AFTER INSERT ON ledger INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION balance();
+			CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$
+			BEGIN INSERT INTO audit VALUES (current_setting('app.tenant')); RETURN NULL; END $$;
+			CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON orders DEFERRABLE FOR EACH ROW EXECUTE FUNCTION audit()`)
+		requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+			mustExec(t, tx, "INSERT INTO ledger VALUES (5)")
+			err := asTenant(globalHandle(db, tx), "acme", func(own *gorm.DB) error {
+				return errors.Join(own.Exec("SET CONSTRAINTS ALL DEFERRED").Error, writeOrder(own))
+			})
+			return errors.Join(err, tx.Exec("INSERT INTO ledger VALUES (-5)").Error)
+		}))
+		if got := queryValue[string](t, db, "SELECT tenant FROM audit"); got != "acme" {
+			t.Errorf("got the tenant %q, want acme", got)
+		}
+	}, testdb.PostgreSQL)
+}
+
+func TestDeliveryCommitsAtTheStricterLevelOfSynchronousCommit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for level, want := range map[string]string{"off": "on", "remote_apply": "remote_apply"} {
+			requireNoError(t, viaDo(db, level, func(tx *gorm.DB) error {
+				mustExec(t, tx, "SET LOCAL synchronous_commit = on")
+				err := globalHandle(db, tx).Transaction(func(own *gorm.DB) error { return own.Exec("SET LOCAL synchronous_commit = " + level).Error })
+				if got := queryValue[string](t, tx, "SHOW synchronous_commit"); got != want {
+					t.Errorf("after %s: got %s, want %s", level, got, want)
+				}
+				return err
+			}))
+		}
+	}, testdb.PostgreSQL)
+}

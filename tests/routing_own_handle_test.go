@@ -75,6 +75,10 @@ func TestWriteOnThePoolOfTxIsRefused(t *testing.T) {
 			_, err := pool.ExecContext(ctx, insertOrderSQL)
 			return err
 		},
+		"a function that may write": func(ctx context.Context, pool *sql.DB) error {
+			_, err := pool.ExecContext(ctx, "SELECT log_failure()")
+			return err
+		},
 		"Begin": func(ctx context.Context, pool *sql.DB) error {
 			_, err := pool.BeginTx(ctx, nil)
 			return err

@@ -90,7 +90,7 @@ func TestPage(t *testing.T) {
 				"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
 				"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "incomplete"},
 				"/?event=binary&source=shop":      {"body is binary"},
-				"/?event=twice&source=github":     {"written outside the library"},
+				"/?event=twice&source=github":     {"writes may be missing"},
 				"/?event=gone&source=shop":        {"Not found.", `href="?id=gone"`},
 				"/?event=a%00%0A%FFb&source=shop": {"Not found."},
 				"/?id=nothing":                    {"No events match this ID."},

@@ -295,6 +295,8 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 		suggest("If the message must not run, cancel it", "cancel")
 	}
 	switch {
+	case event.IsCommitted() && event.Row.CompletedAt == nil:
+		suggest("Undo the event's writes, then delete its key, so that the next delivery processes it", "forget")
 	case !event.Has(triage.Discardable) || event.Holder != nil:
 	case event.IsCommitted():
 		suggest("A retry cannot change a processed event. If the other delivery is not needed, discard it", "discard")

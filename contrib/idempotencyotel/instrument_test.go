@@ -156,7 +156,7 @@ func TestSourceLabelsAreBounded(t *testing.T) {
 }
 
 // The span adds values to the handler's context. That must not make the caller's own context look like other work.
-func TestStatementsWithoutTheHandlersContextJoinItsTransaction(t *testing.T) {
+func TestStatementsWithoutTheHandlersContextDoNotEscape(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, tel := open(t, idempotency.Config{})
@@ -180,7 +180,10 @@ func TestStatementsWithoutTheHandlersContextJoinItsTransaction(t *testing.T) {
 			err := deliver(db.WithContext(original), name, func(*gorm.DB) error {
 				inGoroutine := make(chan error)
 				go func() { inGoroutine <- write("goroutine") }()
-				if err := errors.Join(<-inGoroutine, write("handler")); err != nil {
+				if err := <-inGoroutine; !errors.Is(err, idempotency.ErrRefused) {
+					t.Errorf("%s: on a goroutine: got error %v, want ErrRefused", name, err)
+				}
+				if err := write("handler"); err != nil {
 					return err
 				}
 				return rollback

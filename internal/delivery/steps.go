@@ -57,6 +57,15 @@ func sleepBetween(ctx context.Context, shortest, longest time.Duration, deadline
 	return time.Since(began), ctx.Err() == nil
 }
 
+// afterWait returns the final result of a delivery that may have ended while it was waiting.
+func afterWait(ctx context.Context, key store.Key, result Result) Result {
+	keepsExplanation := errors.Is(result.Err, store.ErrIncompleteKey) && !errors.Is(ctx.Err(), context.Canceled)
+	if result.Outcome != InFlight || keepsExplanation {
+		return result
+	}
+	return stopWaiting(ctx, key)
+}
+
 // stopWaiting returns the result of a delivery that no longer waits for the holder of its key. A context's deadline
 // only ends the wait, but cancellation is a failure.
 func stopWaiting(ctx context.Context, key store.Key) Result {

@@ -29,8 +29,6 @@ type savedSetting struct {
 	store.Setting
 
 	tx *Subtx
-	// written reports that a statement may have written since the change.
-	written bool
 }
 
 // selectsTenant reports whether the setting can decide which rows a statement sees, as lock_timeout cannot. The name of an
@@ -56,14 +54,28 @@ func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mod
 		return nil // The transaction may need several statements to choose its own tenant.
 	}
 	for i, saved := range t.settings {
-		if saved.selectsTenant() && !s.Within(saved.tx) && !t.isOverridden(i) {
+		if !saved.selectsTenant() || t.isOverridden(i) {
+			continue
+		}
+		if !s.Within(saved.tx) {
 			return s.reject(fmt.Sprintf(reasonForeignSetting, saved.Name))
 		}
-		if mode == writeAccess {
-			t.settings[i].written = true
+		if mode == writeAccess && saved.tx.changesBeforeTenant == nil {
+			if err := s.countChangesFor(ctx, saved.tx); err != nil {
+				return err
+			}
 		}
 	}
 	return nil
+}
+
+// countChangesFor is called before a statement of s makes the first write as the tenant of tx.
+func (s *Subtx) countChangesFor(ctx context.Context, tx *Subtx) error {
+	t := s.t
+	return t.runStatement(ctx, s, "", writeAccess, func() (err error) {
+		tx.changesBeforeTenant, err = t.Dialect.(store.LocalSettings).CountChanges(ctx, t.Conn)
+		return err
+	})
 }
 
 // isOverridden reports whether a later transaction has changed the saved setting at index again.
@@ -121,7 +133,6 @@ func (s *Subtx) saveSettings(ctx context.Context, names []string) error {
 func (s *Subtx) restoreSettings() error {
 	t := s.t
 	var original []store.Setting
-	wroteAsTenant := false
 	for i, saved := range slices.Backward(t.settings) { // A role may be needed for the settings that were changed after it.
 		if saved.tx != s {
 			continue
@@ -130,7 +141,6 @@ func (s *Subtx) restoreSettings() error {
 			return s.reject(fmt.Sprintf(reasonForeignSetting, saved.Name))
 		}
 		original = append(original, saved.Setting)
-		wroteAsTenant = wroteAsTenant || (saved.written && saved.selectsTenant())
 	}
 	if len(original) == 0 {
 		return nil
@@ -141,8 +151,8 @@ func (s *Subtx) restoreSettings() error {
 	c := conn{connector: connector{subtx: s}, begun: s}
 	ctx, done := c.supervise(s.ctx, query, nil)
 	err := t.runStatement(ctx, s, query, writeAccess, func() error {
-		if wroteAsTenant { // At the real commit, the triggers would lack the tenant.
-			if err := dialect.RunDeferredTriggers(ctx, t.Conn); err != nil {
+		if s.changesBeforeTenant != nil { // At the real commit, the triggers would lack the tenant.
+			if err := dialect.RunDeferredTriggers(ctx, t.Conn, s.changesBeforeTenant); err != nil {
 				return err
 			}
 		}

@@ -96,7 +96,7 @@ ignore_startup_parameters = extra_float_digits
 }
 
 // In transaction mode, consecutive transactions of a client may run on different server connections. The library needs
-// no session state. If a driver or GORM uses named prepared statements, the server rejects them unless PgBouncer tracks
+// no session state. If a driver uses named prepared statements, the server rejects them unless PgBouncer tracks
 // them, and no call may mistake that error for a result.
 func TestPgBouncer(t *testing.T) {
 	t.Parallel()
@@ -111,7 +111,7 @@ func TestPgBouncer(t *testing.T) {
 				execute(t, admin, createOrders)
 				db := open(t, d.dialector(startBouncer(t, direct, "transaction", 2)), gorm.Config{PrepareStmt: prepared})
 				requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
-				wantRejected := setting == "" && (prepared || strings.Contains(d.name, "cache_statement"))
+				wantRejected := setting == "" && strings.Contains(d.name, "cache_statement") // A handler bypasses GORM's cache.
 				if rejected := deliverConcurrently(t, d, db); (rejected > 0) != wantRejected {
 					t.Errorf("got %d rejected calls, want some: %t", rejected, wantRejected)
 				}

@@ -321,6 +321,9 @@ func runWritePatterns(t *testing.T, dsn string, db *gorm.DB, without ...string) 
 			t.Errorf("%s wrote no rows", pattern.name)
 		}
 		for _, passContext := range []bool{true, false} {
+			if pattern.name == goroutines && !passContext {
+				continue // Their writes are refused: see TestAwaitedGoroutineWithoutHandlerContextIsRefused.
+			}
 			for failure, want := range map[error]string{nil: written, errors.New("the handler failed"): initial} {
 				execute(t, admin, resetBoxes)
 				_, err := idempotency.Do(db, "s", pattern.name, nil, func(tx *gorm.DB) error {

@@ -12,7 +12,6 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
 	"testing/iotest"
 
@@ -600,13 +599,10 @@ func testCompressedRequest(f *fixture) {
 	f.expectCounts(1, 0)
 }
 
-// By default, db.WithContext(c) joins the transaction, also on a goroutine that the handler starts.
+// By default, db.WithContext(c) joins the transaction on the handler's goroutine.
 func testOwnContext(f *fixture) {
 	f.start(func(c Context) error {
 		f.insert(c.OwnContext())
-		var group sync.WaitGroup
-		group.Go(func() { f.insert(c.OwnContext()) })
-		group.Wait()
 		if f.runs.Load() == 1 {
 			return errFailed
 		}
@@ -615,7 +611,7 @@ func testOwnContext(f *fixture) {
 	f.expectStatus(f.send(request{}), http.StatusInternalServerError)
 	f.expectCounts(1, 0)
 	f.sendTwice(request{}, http.StatusOK)
-	f.expectCounts(2, 2)
+	f.expectCounts(2, 1)
 }
 
 // At MySQL's REPEATABLE READ, a handler that begins with a row lock reads current rows, although its key has an earlier ID.
