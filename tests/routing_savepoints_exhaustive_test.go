@@ -7,9 +7,11 @@ import (
 	"testing"
 
 	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// PostgreSQL's lock table has room for about 12,800 open savepoints that have written.
+// PostgreSQL keeps a lock for each open savepoint that has written. With default settings, it has room for about 12,800.
 func TestLoopOfReleasedSavepoints(t *testing.T) {
 	t.Parallel()
 	const items = 20_000
@@ -25,6 +27,12 @@ func TestLoopOfReleasedSavepoints(t *testing.T) {
 				)
 				if err != nil {
 					return err
+				}
+			}
+			if testdb.Of(t).Has(testdb.PostgreSQL) {
+				const query = "SELECT count(*) FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"
+				if locks := queryValue[int](t, tx, query); locks > 2 {
+					t.Errorf("got %d locks, want at most those of the transaction and of a joined call", locks)
 				}
 			}
 			return nil

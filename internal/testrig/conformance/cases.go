@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -36,6 +37,8 @@ var cases = []struct {
 	{name: "a failed handler's writes are rolled back", run: writes},
 	{name: "an unawaited goroutine loses no write", run: unawaited, applies: onPool},
 	{name: "a joined call leaves the caller's transaction usable", run: joined},
+	{name: "the caller cannot commit during a handler", run: midwayCommit, applies: onPostgresPool},
+	{name: "a store's local setting ends with its transaction", run: localSetting, applies: onPostgresPool},
 	{name: "the driver's SQLSTATE is reachable", run: sqlStates, applies: onPostgres},
 	{name: "an error that the handler swallows fails the delivery", run: swallowed, applies: onPostgres},
 	{name: "a commit that fails leaves no key", run: failedCommit, applies: canFailAtCommit},
@@ -49,6 +52,7 @@ func hasRowLocks(s *fixture) bool     { return s.pool.Name() != "sqlite" }
 func canFailAtCommit(s *fixture) bool { return !s.Handle.Joined && s.pool.Name() != "mysql" }
 func onPool(s *fixture) bool          { return s.Handle.Name == Pool.Name }
 func onPostgres(s *fixture) bool      { return s.pool.Name() == "postgres" }
+func onPostgresPool(s *fixture) bool  { return onPostgres(s) && onPool(s) }
 
 func wrapped(s *fixture) {
 	db := idempotency.Wrap(s.db)
@@ -318,6 +322,38 @@ func joined(s *fixture) {
 	}))
 	s.requireEffects("e", 1)
 	s.requireEffects("broken", 0)
+}
+
+func midwayCommit(s *fixture) {
+	own := s.db.Begin()
+	defer own.Rollback()
+	_, err := s.doOn(own, "e", nil, func(tx *gorm.DB) error {
+		requireNil(s.T, s.write(tx, "e"))
+		if err := own.Commit().Error; err == nil || !strings.Contains(err.Error(), "COMMIT is not allowed") {
+			s.Errorf("the commit: got %v, want an error that names the cause", err)
+		}
+		return nil
+	})
+	if err == nil {
+		s.Error("the call succeeded")
+	}
+	s.requireExecuted(s.do("e", nil, s.writing("e")))
+	s.requireEffects("e", 1)
+}
+
+func localSetting(s *fixture) {
+	s.requireExecuted(s.do("e", nil, func(tx *gorm.DB) error {
+		err := s.db.WithContext(tx.Statement.Context).Transaction(func(own *gorm.DB) error {
+			return errors.Join(own.Exec("SELECT set_config('app.tenant', ?, true)", "acme").Error, s.write(own, "e"))
+		})
+		var tenant string
+		err = errors.Join(err, tx.Raw("SELECT current_setting('app.tenant', true)").Scan(&tenant).Error)
+		if tenant != "" {
+			s.Errorf("got the tenant %q after the store's transaction, want none", tenant)
+		}
+		return err
+	}))
+	s.requireEffects("e", 1)
 }
 
 func sqlStates(s *fixture) {
