@@ -18,7 +18,7 @@ import (
 
 type note struct{ Text string }
 
-// With GORM's tracing plugin, every statement still joins the handler's transaction, and those on tx are children of the
+// With GORM's tracing plugin, no statement escapes the handler's transaction, and those on tx are children of the
 // delivery's span. The test is in this module so that users of idempotencyotel do not inherit that plugin's dependencies.
 func TestWithGORMTracingPlugin(t *testing.T) {
 	t.Parallel()
@@ -54,7 +54,10 @@ func TestWithGORMTracingPlugin(t *testing.T) {
 			_, err = idempotency.Do(gormDB.WithContext(request), "shop", "1", nil, func(tx *gorm.DB) error {
 				inGoroutine := make(chan error)
 				go func() { inGoroutine <- writeWithoutTx("goroutine") }()
-				if err := errors.Join(<-inGoroutine, writeWithoutTx("handler"), tx.Create(&note{"tx"}).Error); err != nil {
+				if err := <-inGoroutine; !errors.Is(err, idempotency.ErrRefused) {
+					t.Errorf("on a goroutine: got error %v, want ErrRefused", err)
+				}
+				if err := errors.Join(writeWithoutTx("handler"), tx.Create(&note{"tx"}).Error); err != nil {
 					return err
 				}
 				return rollback

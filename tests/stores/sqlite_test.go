@@ -177,8 +177,8 @@ func TestQueuedWriteFailsWhenTheTransactionEnds(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			db, _ := b.open(t)
 			began := time.Now()
-			assertError(t, do(db, "e", func(*gorm.DB) error {
-				go db.Transaction(func(tx *gorm.DB) error {
+			assertError(t, do(db, "e", func(handlerTx *gorm.DB) error {
+				go db.WithContext(handlerTx.Statement.Context).Transaction(func(tx *gorm.DB) error {
 					createOrder("e")(tx)
 					time.Sleep(time.Second)
 					return tx.Exec(endsTransaction).Error
