@@ -11,7 +11,8 @@ import (
 )
 
 // GORM's Begin fails on a transaction, such as a handler's tx. The handle that it returns has gorm.ErrInvalidTransaction, so
-// GORM skips its statements. But that handle keeps its connection, so its Commit would commit the key without them.
+// GORM skips its statements. But that handle keeps its connection. If that is the caller's transaction, its Commit would
+// commit the key without them.
 //
 // GORM has no callback for Begin or Commit. The first statement on such a handle is the only chance to intervene.
 

@@ -22,8 +22,7 @@
 //     only an early read joins (guess.go).
 //  5. Another pool or transaction. If rule 2 or 3 found a handler, but the handle uses another pool or is in an
 //     unrelated transaction, the statement cannot join. A read runs on its own connection. A write is rejected, unless
-//     foreign writes are allowed or only an inherited goroutine, and not the context, links it to the handler
-//     (Router.checkForeign).
+//     only an inherited goroutine, and not the context, links it to the handler (Router.checkForeign).
 //  6. No handler. The statement runs as it would without the plugin (Router.checkOutside).
 //
 // There are three exceptions:
