@@ -170,3 +170,47 @@ func TestResponseDuringCommitIsRejected(t *testing.T) {
 		requireError(t, late, idempotency.ErrAlreadyResponded)
 	})
 }
+
+func TestLargeIntegersInAnAnyKeepTheirDigits(t *testing.T) {
+	t.Parallel()
+	type embedded struct{ Inner any }
+	type typed struct {
+		embedded
+
+		Values []any
+		Number json.Number
+		Float  float64
+	}
+	const large = 1<<53 + 1
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		deliverValueTwice(t, db, "map",
+			map[string]any{"id": int64(large), "n": 1<<53 - 1, "x": 0.5},
+			map[string]any{"id": int64(large), "n": float64(1<<53 - 1), "x": 0.5},
+			`{"id":9007199254740993,"n":9007199254740991,"x":0.5}`)
+		deliverValueTwice[any](t, db, "any", int64(-large), int64(-large), "-9007199254740993")
+		exact := &typed{
+			embedded: embedded{Inner: map[string]any{"a": []any{uint64(1<<64 - 1), 1.0}}},
+			Values:   []any{1e20, json.Number("100000000000000000001"), nil},
+			Number:   "1",
+			Float:    1 << 60,
+		}
+		deliverValueTwice(t, db, "struct", exact, exact, `{"Inner":{"a":[18446744073709551615,1]},`+
+			`"Values":[100000000000000000000,100000000000000000001,null],"Number":1,"Float":1152921504606847000}`)
+	})
+}
+
+func TestDecodeOfALargeIntegerIsOtherwiseLikeUnmarshal(t *testing.T) {
+	t.Parallel()
+	cyclic := map[string]any{}
+	cyclic["self"] = cyclic
+	requireNoError(t, (&idempotency.Result{Body: []byte(`{"id":9007199254740993}`)}).Decode(&cyclic))
+	if got := cyclic["id"]; got != int64(1<<53+1) {
+		t.Errorf("got %#v, want the exact ID", got)
+	}
+	for body, target := range map[string]any{"9007199254740993 1": new(any), "9007199254740993": new(string), "9007199254740994": nil} {
+		if err := (&idempotency.Result{Body: []byte(body)}).Decode(target); err == nil {
+			t.Errorf("%s into %T: got no error, want one", body, target)
+		}
+	}
+}
