@@ -1,14 +1,13 @@
 package idempotency
 
 import (
-	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"math"
-	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/logline"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // ConnectionIsolation is a value for Config.Isolation and [WithTxOptions]. It runs deliveries at the connection's own
@@ -31,72 +30,56 @@ func (c *call) chosenIsolation() sql.IsolationLevel {
 	return c.plugin.config.Isolation
 }
 
-// isolation returns the level that a standalone call passes to the driver. The default is READ COMMITTED, because a
-// snapshot from before another delivery's commit cannot see its response.
+// isolation returns the level that a standalone call passes to the driver.
+//
+// On MySQL, the default is READ COMMITTED. At REPEATABLE READ, a handler's first read would hide from all of its stores what the
+// previous holders of their locks have written.
 func (c *call) isolation() sql.IsolationLevel {
-	switch level := c.chosenIsolation(); level {
-	case sql.LevelDefault:
-		return sql.LevelReadCommitted
-	case ConnectionIsolation:
+	level := c.chosenIsolation()
+	_, hasGapLocks := c.store.(store.GapLocks)
+	switch {
+	case level == ConnectionIsolation:
 		return sql.LevelDefault
-	default:
-		return level
+	case level == sql.LevelDefault && hasGapLocks:
+		return sql.LevelReadCommitted
 	}
+	return level
 }
 
-// mayLowerIsolation reports whether the call uses the default level on a pool whose own level has not been checked.
-func (c *call) mayLowerIsolation() bool {
-	if c.chosenIsolation() != sql.LevelDefault || c.store.SessionIsolationQuery() == "" {
-		return false
-	}
-	pool := c.scope.Pool
-	if gormconn.CheckComparable(pool) != nil {
-		return false
-	}
-	_, checked := c.plugin.isolationChecked.Load(pool)
-	return !checked
+// lacksChosenIsolation reports whether the call begins a transaction whose level matters, and the application has chosen none.
+func (c *call) lacksChosenIsolation() bool {
+	hasLevels := c.store.IsolationQuery() != ""
+	return hasLevels && !c.joined() && c.chosenIsolation() == sql.LevelDefault
 }
 
-// isolationAdvice ends the two warnings below. A pool gets at most one of them.
-const isolationAdvice = "set Config.Isolation to sql.LevelReadCommitted to silence this warning if your handlers are safe, " +
-	"or to idempotency.ConnectionIsolation to keep the connection's level, and retry its conflicts; " +
-	"at REPEATABLE READ, a row lock no longer protects later reads once any code of the handler has read a row: " +
-	"see docs/reference/transactions.md#isolation-level"
-
-// warnOfLostUpdates logs that a handler ran without the protection of the connection's own level. It is called after the
-// transaction has ended, because a logger may use the database.
-func (c *call) warnOfLostUpdates() {
-	ranStandalone := c.scope.Tx != nil && !c.joined()
-	if !ranStandalone || !c.store.PreventsLostUpdates(c.scope.Pool) || !c.mayLowerIsolation() {
-		return
+// checkLostUpdates keeps the application's code from running at READ COMMITTED if any of its reads may rely on the connection's
+// level. It is valid once the store has looked for the key. internal/txscope/isolation.go has the checks of single statements.
+func (c *call) checkLostUpdates() error {
+	server, hasGapLocks := c.store.(store.GapLocks)
+	if hasGapLocks && c.lacksChosenIsolation() && server.PreventsLostUpdates(c.scope.Pool) {
+		return c.IsolationError("the connection is SERIALIZABLE or has innodb_snapshot_isolation, which prevents lost updates, unlike READ COMMITTED")
 	}
-	if checked := c.plugin.isolationChecked.Swap(c.scope.Pool, true); checked {
-		return
-	}
-	logline.Warnf(WithoutScope(c.ctx), c.db.Logger, "idempotency: deliveries run at READ COMMITTED, which allows lost updates and takes no gap locks, "+
-		"unlike your other transactions, which have innodb_snapshot_isolation or are SERIALIZABLE; "+
-		"a handler that reads a row without FOR UPDATE and writes it back can overwrite a concurrent change; "+isolationAdvice)
+	return nil
 }
 
-// warnOfLockingRead logs, once per pool, that a locking read ran below the connection's own level.
-func (c *call) warnOfLockingRead(ctx context.Context) {
-	if c.store.PreventsLostUpdates(c.scope.Pool) {
-		return // warnOfLostUpdates covers this too.
+// IsolationError implements txscope.Owner.
+func (*call) IsolationError(cause string) error {
+	const advice = "choose sql.LevelReadCommitted if your handlers prevent races with single statements, unique indexes, Lock, " +
+		"or locks on rows that exist, as in docs/locks.md; " +
+		"choose idempotency.ConnectionIsolation, and retry Transient errors, if they rely on the level of db.Transaction: " +
+		"see docs/reference/transactions.md#isolation-level"
+	return isolationError{ConfigError: &ConfigError{Field: "Config.Isolation", Reason: "must be set, because " + cause + "; " + advice}}
+}
+
+// isolationError is a ConfigError that also matches store.ErrIsolationUnset.
+type isolationError struct{ *ConfigError }
+
+func (e isolationError) Unwrap() []error { return []error{e.ConfigError, store.ErrIsolationUnset} }
+
+// logIsolationError is called when the call's transaction has ended. A consumer pauses for that error without showing it. An inner
+// call leaves this to the enclosing one, which holds a connection that the logger may need.
+func (c *call) logIsolationError(err error) {
+	if !c.joined() && errors.Is(err, store.ErrIsolationUnset) {
+		logline.Errorf(WithoutScope(c.ctx), c.db.Logger, "%v", err)
 	}
-	if checked := c.plugin.isolationChecked.Swap(c.scope.Pool, true); checked {
-		return
-	}
-	var level string
-	if err := c.scope.Standalone.Conn.QueryRowContext(ctx, c.store.SessionIsolationQuery()).Scan(&level); err != nil {
-		c.plugin.isolationChecked.Delete(c.scope.Pool) // The commit reports a broken transaction.
-		return
-	}
-	level = strings.ToUpper(level)
-	if level != "REPEATABLE READ" && level != "SERIALIZABLE" {
-		return
-	}
-	logline.Warnf(WithoutScope(ctx), c.db.Logger, "idempotency: the handler of %v made a locking read at READ COMMITTED, "+
-		"but the connection's isolation level is %s; "+
-		"at READ COMMITTED, a read that finds no row does not prevent a concurrent insert; "+isolationAdvice,
-		c.scope.Key.Key, level)
 }

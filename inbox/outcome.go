@@ -108,6 +108,9 @@ type outcome struct {
 	blameless bool
 	inFlight  bool
 
+	// needsSetting reports that no attempt can succeed before a deployment, so that none counts, even after maxPauses.
+	needsSetting bool
+
 	safeUntil time.Time
 
 	// text is for the column last_error, and reason for the log.
@@ -123,14 +126,15 @@ func (a *attempt) outcomeOf(err error) outcome {
 		reason = withFirstLine(reason, text)
 	}
 	return outcome{
-		decision:   idempotency.Decide(err),
-		mismatched: a.mismatchIn(err) != nil,
-		retryAfter: requestedDelay(err),
-		blameless:  blameless,
-		inFlight:   blameless && errors.Is(err, idempotency.ErrInFlight),
-		safeUntil:  a.safeUntilAfter(err),
-		text:       text,
-		reason:     reason,
+		decision:     idempotency.Decide(err),
+		mismatched:   a.mismatchIn(err) != nil,
+		retryAfter:   requestedDelay(err),
+		blameless:    blameless,
+		inFlight:     blameless && errors.Is(err, idempotency.ErrInFlight),
+		needsSetting: errors.Is(err, store.ErrIsolationUnset),
+		safeUntil:    a.safeUntilAfter(err),
+		text:         text,
+		reason:       reason,
 	}
 }
 
@@ -145,6 +149,9 @@ func (a *attempt) scheduleAfter(failure outcome) store.Schedule {
 		next.Attempts--
 		next.Pauses++
 		next.RunAt = now.Add(min(config.delayAfter(next.Pauses), longestPauseDelay))
+	case failure.needsSetting:
+		next.Attempts--
+		next.RunAt = now.Add(longestPauseDelay)
 	case next.Attempts >= config.MaxAttempts:
 	case failure.retryAfter > 0:
 		// The other half is left for the wait for a worker. After safeUntil, the message would become a dead letter.
@@ -161,7 +168,7 @@ func (a *attempt) scheduleAfter(failure outcome) store.Schedule {
 func (a *attempt) isBlameless(err error) bool {
 	progress := a.currentProgress()
 	switch {
-	case errors.Is(err, errNotStarted), errors.Is(err, errTimeout) && progress.groupFailed:
+	case errors.Is(err, errNotStarted), errors.Is(err, store.ErrIsolationUnset), errors.Is(err, errTimeout) && progress.groupFailed:
 		return true
 	case errors.Is(err, errUnreadable):
 		return isOutage(err)
@@ -290,6 +297,7 @@ var loggableErrors = []error{
 	idempotency.ErrRefused,
 	idempotency.ErrReentrant,
 	idempotency.ErrSchema,
+	store.ErrIsolationUnset,
 	idempotency.ErrInvalidConfig,
 	idempotency.ErrUnsupported,
 	store.ErrIgnoredFailure,

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -464,6 +465,7 @@ func TestFailedWriteRollsBackToSavepoint(t *testing.T) {
 						t.Errorf("%s: got no error, want one", name)
 					}
 				}
+				must(t, idempotency.Respond(tx, http.StatusBadRequest, nil)) // Otherwise the failures would not commit.
 				return store.Create(&order{EventID: event + ", too"}).Error
 			})
 			orders := int64(1)

@@ -67,7 +67,7 @@ func TestLockTimeoutFailsOneEventOfBatch(t *testing.T) {
 func TestBatchRetriesBrieflyLockedRowInOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
+		db := openDB(t, dbOptions{config: readCommitted})
 		locker := lockBatchRow(t, db)
 		events := descendingEvents(2)
 		calls := 0

@@ -15,9 +15,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// A role's default isolation level does not affect the protocol. The library requests READ COMMITTED, so that the
-// lookup sees rows committed after the claim.
-func TestRoleDefaultIsolationIsOverridden(t *testing.T) {
+// At a role's stricter level, the claim's snapshot lacks the holder's commit, so the duplicate begins again.
+func TestDuplicateIsReplayedAtARolesStricterLevel(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
@@ -27,7 +26,7 @@ func TestRoleDefaultIsolationIsOverridden(t *testing.T) {
 		trace.beforeStep("look up", func(*pgx.Conn) { holder.release(nil) })
 		trace.drain()
 		requireReplay(t, db, "e")
-		trace.assertSteps(t, "begin", "claim", "look up", "rollback")
+		trace.assertSteps(t, "begin", "claim", "look up", "claim", "rollback", "begin", "claim", "look up", "rollback")
 	}, testdb.PostgreSQL)
 }
 

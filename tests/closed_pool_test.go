@@ -23,7 +23,7 @@ func TestPluginDoesNotRetainClosedPools(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		openDB(t, dbOptions{dsn: dsn})
-		plugin := idempotency.New(idempotency.Config{})
+		plugin := idempotency.New(testdb.Configure(idempotency.Config{}))
 		var pools []weak.Pointer[sql.DB]
 		for i := range 3 {
 			pools = append(pools, useAndClosePool(t, dsn, plugin, strconv.Itoa(i)))
@@ -50,8 +50,7 @@ func useAndClosePool(t *testing.T, dsn string, plugin *idempotency.Plugin, sourc
 	requireNoError(t, db.Use(plugin))
 
 	lockAndRespond := func(tx *gorm.DB) error {
-		lockingRead := tx.Clauses(clause.Locking{Strength: "UPDATE"}).Find(&[]order{})
-		return errors.Join(lockingRead.Error, writeOrder(db), idempotency.Respond(tx, http.StatusOK, "done"))
+		return errors.Join(writeOrder(db), tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&order{}, 1).Error, idempotency.Respond(tx, http.StatusOK, "done"))
 	}
 	for range 2 {
 		_, err = idempotency.Do(db, source, "standalone", nil, lockAndRespond)

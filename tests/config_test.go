@@ -234,20 +234,21 @@ func TestOptions(t *testing.T) {
 			}
 		}
 		trace.assertNoStatements(t)
-		for level, options := range map[string][]idempotency.Option{
-			"read committed": {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
-			"serializable": {
+		byDefault := perDatabase[string]{postgres: "begin", mysql: "begin isolation level read committed", sqlite: "begin"}.of(t)
+		for begin, options := range map[string][]idempotency.Option{
+			byDefault: {{}, idempotency.WithTxOptions(nil), at(sql.LevelSerializable), at(sql.LevelDefault)},
+			"begin isolation level serializable": {
 				idempotency.WithTxOptions(nil),
 				at(sql.LevelSerializable),
 				{},
 				idempotency.WithWait(-1),
 				idempotency.WithWait(0),
 			},
-			"repeatable read": {at(sql.LevelRepeatableRead), idempotency.WithWait(math.MaxInt64)},
+			"begin isolation level repeatable read": {at(sql.LevelRepeatableRead), idempotency.WithWait(math.MaxInt64)},
 		} {
-			_, err := idempotency.Do(db, "s", level, nil, func(tx *gorm.DB) error {
-				if testdb.Of(t).Has(testdb.IsolationLevels) && !slices.Contains(trace.drain(), "begin isolation level "+level) {
-					t.Errorf("the transaction did not begin at %s", level)
+			_, err := idempotency.Do(db, "s", begin, nil, func(tx *gorm.DB) error {
+				if testdb.Of(t).Has(testdb.IsolationLevels) && !slices.Contains(trace.drain(), begin) {
+					t.Errorf("the transaction did not start with %q", begin)
 				}
 				return nil
 			}, options...)

@@ -21,6 +21,9 @@ const (
 	invalidQuery  = "SELECT missing_column FROM orders"
 	invalidInsert = "INSERT INTO orders (event) VALUES (NULL)"
 
+	// duplicateInsert fails in a way that a handler may ignore.
+	duplicateInsert = "INSERT INTO orders (id, event) VALUES (-1, 'duplicate'), (-1, 'duplicate')"
+
 	// largeQuery returns more rows than a driver buffers.
 	largeQuery = `WITH RECURSIVE series (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM series WHERE n < 320)
 		SELECT a.n FROM series AS a, series AS b`

@@ -245,13 +245,22 @@ type Subscription struct {
 	Deleted bool
 }
 
+// loadOrCreate returns the stored row of an entity, which it creates from initial if there is none.
+func loadOrCreate(tx *gorm.DB, initial Subscription) (row Subscription, err error) {
+	if err := tx.Clauses(clause.OnConflict{DoNothing: true}).Create(&initial).Error; err != nil {
+		return row, err
+	}
+	err = tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&row, "id = ?", initial.ID).Error
+	return row, err
+}
+
 // storeNewest stores the state that an event contains, unless a newer state is already stored.
 func storeNewest(tx *gorm.DB, sent Subscription) error {
 	if err := lockEntity(tx, "subscription:"+sent.ID); err != nil {
 		return err
 	}
-	row := sent
-	if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).FirstOrCreate(&row, "id = ?", sent.ID).Error; err != nil {
+	row, err := loadOrCreate(tx, sent)
+	if err != nil {
 		return err
 	}
 	precedesDeletion := sent.Version == row.Version && row.Deleted && !sent.Deleted
@@ -270,8 +279,8 @@ func storeCurrent(tx *gorm.DB, id string, fetch func(context.Context, string) (S
 	if err != nil {
 		return err
 	}
-	row := current
-	if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).FirstOrCreate(&row, "id = ?", id).Error; err != nil {
+	row, err := loadOrCreate(tx, current)
+	if err != nil {
 		return err
 	}
 	return tx.Model(&row).Select("seats", "deleted").Updates(current).Error

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -51,51 +52,38 @@ func continueAfter(t *testing.T, statements ...string) func(*gorm.DB) error {
 	}
 }
 
-func TestEventThatCommitsWithoutAWriteIsNamed(t *testing.T) {
-	t.Parallel()
-	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		db, logs := openWithBudgets(t, gorm.Config{})
-		throughStore := func(tx *gorm.DB) error {
-			for range 3 {
-				db.WithContext(tx.Statement.Context).Exec(unmigratedWrite)
-			}
-			return writeOrder(tx)
-		}
-		requireNoError(t, enter(db, "evt_1", throughStore))
-		requireNoError(t, enter(db, "evt_2", continueAfter(t, unmigratedWrite, duplicateBudget)))
-		requireNoError(t, enter(db, "evt_1", mustNotRun(t)))
-
-		assertOrderCount(t, db, "e", 2)
-		assertWarnings(t, logs, "evt_1", "evt_2")
-		for _, warning := range logs.linesAt("warn") {
-			if !strings.Contains(warning, `(undefined column in a write to "budgets")`) || strings.Contains(warning, secret) {
-				t.Errorf("got %q, want one kind of error, its table and no value", warning)
-			}
-			if strings.Contains(warning, "around") {
-				t.Errorf("got %q, want the inner event", warning)
-			}
-		}
-	})
+// ignore returns a handler that sends a statement through a store's handle, ignores its error, and writes an order.
+func ignore(db *gorm.DB, statement string, args ...any) func(*gorm.DB) error {
+	return func(tx *gorm.DB) error {
+		db.WithContext(tx.Statement.Context).Exec(statement, args...)
+		return writeOrder(tx)
+	}
 }
 
-func TestFailedWriteNamesItsTableOnce(t *testing.T) {
+// requireIgnoredWrite checks that a delivery has failed retryably, with an error that has want and a line, but no value.
+func requireIgnoredWrite(t *testing.T, err error, want string) {
+	t.Helper()
+	text := fmt.Sprint(err)
+	namesLine := regexp.MustCompile(`failed_writes_test\.go:\d+`).MatchString(text)
+	if idempotency.Decide(err) != idempotency.Retry || !namesLine || !strings.Contains(text, want) || strings.Contains(text, secret) {
+		t.Fatalf("got the error %v, want a retry that names %s and its line, but no value", err, want)
+	}
+}
+
+func TestIgnoredWriteFailsUntilItsCauseIsFixed(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		statements := []string{"UPDATE budgets SET amount = NULL", overdrawnBudget, orphanedBudget}
-		statements = append(statements, perDatabase[[]string]{
-			postgres: []string{"UPDATE public.budgets SET amount = NULL"},
-			mysql:    []string{"REPLACE INTO budgets (id, added_later) VALUES (2, 0)"},
-			sqlite:   []string{"REPLACE INTO budgets (id, added_later) VALUES (2, 0)", "INSERT OR ABORT INTO budgets (id, added_later) VALUES (2, 0)"},
-		}.of(t)...)
-		db, logs := openWithBudgets(t, gorm.Config{})
-		for i, statement := range statements {
-			requireNoError(t, viaDo(db, fmt.Sprint(i), continueAfter(t, statement)))
+	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
+		db, _ := openWithBudgets(t, gorm.Config{})
+		err := enter(db, "e", ignore(db, unmigratedWrite))
+		if !errors.Is(err, errNotAcknowledged) {
+			requireIgnoredWrite(t, err, `undefined column in a write to "budgets"`)
 		}
-		assertWarnings(t, logs, slices.Repeat([]string{`budgets"`}, len(statements))...)
-		for _, warning := range logs.linesAt("warn") {
-			if strings.Count(warning, "budgets") != 1 {
-				t.Errorf("got %q, want the table once", warning)
-			}
+		assertOrderCount(t, db, "e", 0)
+
+		mustExec(t, db, "ALTER TABLE budgets ADD added_later text")
+		requireNoError(t, enter(db, "e", ignore(db, unmigratedWrite)))
+		if got := queryValue[string](t, db, "SELECT added_later FROM budgets"); got != secret {
+			t.Errorf("got %q, want the retry to make the write", got)
 		}
 	})
 }
@@ -104,115 +92,147 @@ type unencodable struct{}
 
 func (unencodable) Value() (driver.Value, error) { return nil, errors.New(secret) }
 
-func TestWriteThatNeverReachesTheServerIsNamed(t *testing.T) {
+// unmigrated has no table.
+type unmigrated struct{ ID int }
+
+func TestIgnoredWritesThatFail(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db, logs := openWithBudgets(t, gorm.Config{})
-		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
-			tx.Exec("UPDATE budgets SET amount = ?", unencodable{})
+	handlers := map[string]func(store, tx *gorm.DB) error{
+		"not null": func(store, tx *gorm.DB) error { return ignore(store, invalidInsert)(tx) },
+		"client side": func(store, tx *gorm.DB) error {
+			return ignore(store, "UPDATE budgets SET amount = ?", unencodable{})(tx)
+		},
+		"Create": func(store, _ *gorm.DB) error {
+			store.Create(&unmigrated{ID: 1})
 			return nil
-		}))
-		assertWarnings(t, logs, `event "e" of source "s" succeeded although a write failed (client-side error in a write to "budgets")`)
-	})
-}
-
-func TestExpectedFailuresAreQuiet(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for _, translate := range []bool{false, true} {
-			db, logs := openWithBudgets(t, gorm.Config{TranslateError: translate})
-			requireNoError(t, viaDo(db, "duplicate row", continueAfter(t, duplicateBudget)))
-			requireNoError(t, viaDo(db, "read", continueAfter(t, invalidQuery)))
-			requireNoError(t, viaDo(db, "nothing to write", func(tx *gorm.DB) error {
-				assertError(t, tx.Create(&[]order{}).Error, gorm.ErrEmptySlice)
-				assertError(t, tx.Delete(&[]order{}).Error, gorm.ErrMissingWhereClause)
-				return nil
-			}))
-			requireNoError(t, viaDo(db, "rejected", func(tx *gorm.DB) error {
-				return errors.Join(continueAfter(t, overdrawnBudget)(tx), idempotency.Respond(tx, http.StatusPaymentRequired, "no funds"))
-			}))
-			err := viaDo(db, "rolled back", func(tx *gorm.DB) error {
-				assertNoError(t, viaDo(tx, "inner", continueAfter(t, overdrawnBudget)))
-				assertNoError(t, continueAfter(t, unmigratedWrite)(tx))
-				return idempotency.ErrSkip
-			})
-			requireError(t, err, idempotency.ErrSkip)
-			assertWarnings(t, logs)
-
-			requireNoError(t, viaDo(db, "committed", continueAfter(t, overdrawnBudget)))
-			assertWarnings(t, logs, `"committed"`)
-		}
-	})
-}
-
-func TestConstraintThatAHandlerMayExpectIsReportedOnce(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for _, translate := range []bool{false, true} {
-			db, logs := openWithBudgets(t, gorm.Config{TranslateError: translate})
-			for i := range 3 {
-				requireNoError(t, viaDo(db, fmt.Sprint("check ", i), continueAfter(t, overdrawnBudget)))
-				requireNoError(t, viaDo(db, fmt.Sprint("parent ", i), continueAfter(t, orphanedBudget)))
+		},
+		"store's transaction": func(store, _ *gorm.DB) error {
+			_ = store.Transaction(func(own *gorm.DB) error { return own.Exec(unmigratedWrite).Error })
+			return nil
+		},
+		"CreateInBatches": func(_, tx *gorm.DB) error {
+			tx.CreateInBatches([]unmigrated{{ID: 1}, {ID: 2}}, 1)
+			return nil
+		},
+		"before the savepoint": func(store, tx *gorm.DB) error {
+			store.Exec(unmigratedWrite)
+			return continueAfter(t, unmigratedWrite)(tx)
+		},
+		"cancelled context": func(store, tx *gorm.DB) error {
+			ctx, cancel := context.WithCancel(tx.Statement.Context)
+			cancel()
+			store.WithContext(ctx).Create(&order{Event: "e"})
+			return nil
+		},
+		"stored server error": func(store, tx *gorm.DB) error {
+			store.Exec(unmigratedWrite)
+			return idempotency.Respond(tx, http.StatusInternalServerError, nil)
+		},
+		"skip": func(store, _ *gorm.DB) error {
+			if store.Exec(unmigratedWrite).Error != nil {
+				return idempotency.ErrSkip // The handler takes every error for a duplicate.
 			}
-			requireNoError(t, viaDo(db, "null 0", continueAfter(t, overdrawnBudget, invalidInsert)))
-			requireNoError(t, viaDo(db, "null 1", continueAfter(t, invalidInsert, overdrawnBudget)))
-			assertWarnings(t, logs, `"check 0"`, `"parent 0"`, `"null 0"`, `"null 1"`)
-		}
-	})
-}
-
-func TestFailedWriteOfABatchNamesTheEventsOfItsHandler(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db, logs := openWithBudgets(t, gorm.Config{})
-		handler := func(tx *gorm.DB, _ []idempotency.Event) error { return continueAfter(t, unmigratedWrite)(tx) }
-		for _, events := range [][]idempotency.Event{eventsOf("a"), eventsOf("a", "b"), eventsOf("a", "c", "b", "d"), numberedEvents(103)} {
-			_, err := idempotency.DoBatch(db, "s", events, handler)
-			requireNoError(t, err)
-		}
-		assertWarnings(t, logs, `event "a" of`, `event "b" of`, `events ["c" "d"] of source "s"`, `"] and 3 more of source "s"`)
-	})
-}
-
-// storingLogger writes an order for each warning about a failed write.
-type storingLogger struct {
-	*logRecorder
-
-	db *gorm.DB
-}
-
-func (l storingLogger) Warn(ctx context.Context, text string, _ ...any) {
-	ctx, cancel := context.WithTimeout(ctx, longTimeout)
-	defer cancel()
-	if strings.Contains(text, "a write failed") {
-		l.db.WithContext(ctx).Create(&order{Event: "logged"})
+			return nil
+		},
 	}
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openWithBudgets(t, gorm.Config{})
+		for name, handler := range handlers {
+			t.Run(name, func(t *testing.T) {
+				requireIgnoredWrite(t, viaDo(db, name, func(tx *gorm.DB) error { return handler(db.WithContext(tx.Statement.Context), tx) }), "")
+				assertNoKey(t, db, "s", name)
+			})
+		}
+		assertOrderCount(t, db, "e", 0)
+	})
 }
 
-func TestFailedWriteOfAnInnerCallIsLoggedOnceTheConnectionIsFree(t *testing.T) {
+func TestFailedWritesThatAHandlerHasDealtWithCommit(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, logs := openWithBudgets(t, gorm.Config{})
-		logging := db.Session(&gorm.Session{Logger: storingLogger{logRecorder: logs, db: db}})
-		requireNoError(t, viaDo(logging, "outer", func(tx *gorm.DB) error {
-			assertNoError(t, viaDo(tx, "inner", continueAfter(t, unmigratedWrite)))
-			return idempotency.Respond(tx, http.StatusConflict, "this does not reject the inner event")
-		}))
-		assertOrderCount(t, db, "logged", 1)
+		for _, translate := range []bool{false, true} {
+			db, logs := openWithBudgets(t, gorm.Config{TranslateError: translate})
+			handlers := map[string]func(*gorm.DB) error{
+				"unique":      ignore(db, duplicateBudget),
+				"check":       ignore(db, overdrawnBudget),
+				"foreign key": ignore(db, orphanedBudget),
+				"read":        ignore(db, invalidQuery),
+				"savepoint":   continueAfter(t, unmigratedWrite, invalidInsert),
+				"savepoint around batches": func(tx *gorm.DB) error {
+					_ = tx.Transaction(func(nested *gorm.DB) error { return nested.CreateInBatches([]unmigrated{{ID: 1}, {ID: 2}}, 1).Error })
+					return writeOrder(tx)
+				},
+				"savepoint of a store": func(tx *gorm.DB) error {
+					return db.WithContext(tx.Statement.Context).Transaction(continueAfter(t, unmigratedWrite))
+				},
+				"rejection": func(tx *gorm.DB) error {
+					return errors.Join(ignore(db, unmigratedWrite)(tx), idempotency.Respond(tx, http.StatusBadRequest, nil))
+				},
+				"inner call": func(tx *gorm.DB) error {
+					requireIgnoredWrite(t, viaDo(tx, "inner", ignore(db, unmigratedWrite)), "budgets")
+					return writeOrder(tx)
+				},
+				"nothing to write": func(tx *gorm.DB) error {
+					assertError(t, tx.Create(&[]order{}).Error, gorm.ErrEmptySlice)
+					assertError(t, tx.Delete(&[]order{}).Error, gorm.ErrMissingWhereClause)
+					return writeOrder(tx)
+				},
+			}
+			for name, handler := range handlers {
+				if err := viaDo(db, name, handler); err != nil {
+					t.Errorf("%s: %v", name, err)
+				}
+			}
+			assertOrderCount(t, db, "e", int64(len(handlers)))
+			assertWarnings(t, logs)
+			requireError(t, viaDo(db, "skip", func(tx *gorm.DB) error {
+				return errors.Join(ignore(db, duplicateBudget)(tx), idempotency.ErrSkip)
+			}), idempotency.ErrSkip)
+		}
+	})
+}
+
+func TestHandlerRecordsTheDeclineOfATrigger(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openWithBudgets(t, gorm.Config{})
+		for i, raise := range (perDatabase[[]string]{
+			postgres: []string{"RAISE 'insufficient funds'", raiseStatement(t, "UF001")},
+			mysql:    []string{"SIGNAL SQLSTATE '45000'", raiseStatement(t, "5001")},
+			sqlite:   []string{"SELECT RAISE(ABORT, 'insufficient funds')"},
+		}).of(t) {
+			drop := createRowTrigger(t, db, "UPDATE ON budgets", raise)
+			requireNoError(t, viaDo(db, fmt.Sprint(i), ignore(db, "UPDATE budgets SET amount = 1")))
+			drop()
+			assertOrderCount(t, db, "e", int64(i+1))
+		}
+	})
+}
+
+func TestIgnoredWriteFailsOnlyItsEventOfABatch(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openWithBudgets(t, gorm.Config{})
+		results, _ := idempotency.DoBatch(db, "s", eventsOf("a", "bad", "c"), func(tx *gorm.DB, fresh []idempotency.Event) error {
+			if slices.ContainsFunc(fresh, func(event idempotency.Event) bool { return event.ID == "bad" }) {
+				return ignore(db, unmigratedWrite)(tx)
+			}
+			return nil
+		})
+		requireIgnoredWrite(t, results[1].Err, "budgets")
+		assertKeyCount(t, db, "s", 2)
 	})
 }
 
 // PostgreSQL reports a missing partition as a check violation, but no handler expects it.
-func TestEachEventThatLacksAPartitionIsNamed(t *testing.T) {
+func TestIgnoredWritesOnPostgreSQL(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, logs := openWithBudgets(t, gorm.Config{})
+		db, _ := openWithBudgets(t, gorm.Config{})
 		mustExec(t, db, "CREATE TABLE ledger (month integer) PARTITION BY LIST (month)")
 		mustExec(t, db, "CREATE TABLE bookings (days int4range, EXCLUDE USING gist (days WITH &&))")
-		for _, id := range []string{"1", "2"} {
-			requireNoError(t, viaDo(db, "entry "+id, continueAfter(t, "INSERT INTO ledger VALUES (1)")))
-			requireNoError(t, viaDo(db, "booking "+id, continueAfter(t, "INSERT INTO bookings VALUES ('[1,3]'), ('[2,4]')")))
-		}
-		assertWarnings(t, logs, "entry 1", "booking 1", "entry 2")
+		requireIgnoredWrite(t, viaDo(db, "partition", ignore(db, "INSERT INTO ledger VALUES (1)")), "ledger")
+		requireIgnoredWrite(t, viaDo(db, "function", ignore(db, "SELECT unmigrated_credit(1)")), "")
+		requireNoError(t, viaDo(db, "exclusion", ignore(db, "INSERT INTO bookings VALUES ('[1,3]'), ('[2,4]')")))
 	}, testdb.PostgreSQL)
 }

@@ -153,7 +153,7 @@ func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {
 func TestReasonsOfDatabaseErrors(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
+		db := openDB(t, dbOptions{config: readCommitted})
 		mustExec(t, db, `CREATE TABLE cards (id integer PRIMARY KEY, number varchar(100) NOT NULL, parent integer,
 			CONSTRAINT one_card UNIQUE (number), CONSTRAINT positive_id CHECK (id > 0),
 			CONSTRAINT known_parent FOREIGN KEY (parent) REFERENCES cards (id))`)

@@ -32,7 +32,12 @@ type dbOptions struct {
 	gorm      gorm.Config
 	// maxConns limits the pool's size. Zero means no limit.
 	maxConns int
+	// keepsDefaultIsolation leaves Config.Isolation unset, whatever the suite's settings.
+	keepsDefaultIsolation bool
 }
+
+// readCommitted is the choice of an application whose handlers lock ranges of rows, and do not rely on gap locks.
+var readCommitted = idempotency.Config{Isolation: sql.LevelReadCommitted}
 
 // openDB opens a database for the test, registers the plugin and creates the orders table.
 func openDB(t testing.TB, options dbOptions) *gorm.DB {
@@ -52,7 +57,11 @@ func openDB(t testing.TB, options dbOptions) *gorm.DB {
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
 	pool.SetMaxOpenConns(options.maxConns)
-	requireNoError(t, db.Use(idempotency.New(testdb.Configure(options.config))))
+	config := testdb.Configure(options.config)
+	if options.keepsDefaultIsolation {
+		config.Isolation = sql.LevelDefault
+	}
+	requireNoError(t, db.Use(idempotency.New(config)))
 	requireNoError(t, db.Exec(`CREATE TABLE IF NOT EXISTS orders (id `+testdb.Of(t).SerialKey+`, event text NOT NULL)`).Error)
 	return db
 }

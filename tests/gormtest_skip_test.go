@@ -35,7 +35,7 @@ func TestCrashPointsFailsASkipThatLosesTheEvent(t *testing.T) {
 		return creditsInHandler(ctx, db, event)
 	}
 	inWithBefore := func(_ context.Context, db *gorm.DB, event int) (any, error) {
-		lookUp := func(ctx context.Context, _ string) error { return skipUnknownWallet(db.WithContext(ctx)) }
+		lookUp := func(context.Context, string) error { return skipUnknownWallet(db) } // Without its context, the call misses the failure.
 		return idempotency.Do(db, "s", fmt.Sprint(event), nil, atomicAdd, idempotency.WithBefore(lookUp))
 	}
 	testdb.Each(t, func(t *testing.T) {

@@ -121,35 +121,6 @@ func TestSkipAfterTheHandlersOwnCancellationOrRollbackStands(t *testing.T) {
 	})
 }
 
-// The godoc states this limit. The timeout may be another service's, and a retry would repeat its call.
-func TestSkipOutsideTheTransactionStandsAfterATimeout(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{dsn: testdb.Of(t).InboxDSN(t)})
-		readAndSkip := func(ctx context.Context) error {
-			ctx, cancel := context.WithTimeout(ctx, 0)
-			defer cancel()
-			err := db.WithContext(ctx).Find(new([]order)).Error
-			assertError(t, err, context.DeadlineExceeded)
-			return fmt.Errorf("%w: %w", idempotency.ErrSkip, err)
-		}
-		before := idempotency.WithBefore(func(ctx context.Context, _ string) error { return readAndSkip(ctx) })
-		assertDecision(t, deliverPayload(db, "before", mustNotRun(t), before), idempotency.Ack)
-
-		accept := webhook.Accept(db, trustedSender, func(ctx context.Context, _ webhook.Event) error { return readAndSkip(ctx) })
-		assertNoError(t, postEvent(t.Context(), "accepted", accept))
-
-		outcome := attemptOnce(t, db, "external", func(in *inbox.Inbox) {
-			in.HandleExternal("external", func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
-				return nil, readAndSkip(ctx)
-			})
-		})
-		if outcome.Decision != idempotency.Ack {
-			t.Errorf("HandleExternal: got %+v, want an acknowledgement", outcome)
-		}
-	})
-}
-
 func TestMiddlewareLogsThatPermanentWasOverruled(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -44,7 +44,7 @@ func TestConfiguredIsolationAppliesToEveryEntryPoint(t *testing.T) {
 func TestConnectionIsolationKeepsGapLocks(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for level, want := range map[sql.IsolationLevel]int64{sql.LevelDefault: 2, idempotency.ConnectionIsolation: 1} {
+		for level, want := range map[sql.IsolationLevel]int64{sql.LevelReadCommitted: 2, idempotency.ConnectionIsolation: 1} {
 			db := openDB(t, dbOptions{config: idempotency.Config{Isolation: level}})
 			var bothRead sync.WaitGroup
 			bothRead.Add(2)
@@ -64,38 +64,12 @@ func TestConnectionIsolationKeepsGapLocks(t *testing.T) {
 	}, testdb.MySQL)
 }
 
-func TestLoweredIsolationIsLoggedOnce(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		lockingRead := func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&wallet{}, 2).Error }
-		for level, want := range map[sql.IsolationLevel]int{
-			sql.LevelDefault:                1,
-			sql.LevelReadCommitted:          0,
-			idempotency.ConnectionIsolation: 0,
-		} {
-			logs := &logRecorder{}
-			db, _ := openRepeatableRead(t, dbOptions{
-				gorm:   gorm.Config{Logger: logs},
-				config: idempotency.Config{Isolation: level},
-			})
-			requireNoError(t, viaDo(db, "plain", func(tx *gorm.DB) error { return viaDo(tx, "inner", writeOrder) }))
-			if warnings := logs.linesAt("warn"); len(warnings) > 0 {
-				t.Errorf("without a locking read: got warnings %q, want none", warnings)
-			}
-			requireNoError(t, viaDo(db, "first", lockingRead))
-			requireNoError(t, viaDo(db, "second", lockingRead))
-			if warnings := logs.linesAt("warn", "isolation"); strings.Count(fmt.Sprint(warnings), "Config.Isolation") != want {
-				t.Errorf("%v: got %q, want %d warnings", level, warnings, want)
-			}
-		}
-	}, testdb.RowLocks)
-}
-
 // Two goroutines of a handler each read and then write a row, which REPEATABLE READ makes safe on PostgreSQL.
 func TestConnectionIsolationProtectsInnerTransactions(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db, _ := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: idempotency.ConnectionIsolation}})
+		level := perDatabase[sql.IsolationLevel]{postgres: sql.LevelDefault, mysql: idempotency.ConnectionIsolation}.of(t)
+		db, _ := openRepeatableRead(t, dbOptions{config: idempotency.Config{Isolation: level}})
 		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
 			store := db.WithContext(tx.Statement.Context)
 			return runConcurrently(20, func(int) error {
@@ -151,8 +125,7 @@ func creditConcurrently(t *testing.T, db *gorm.DB, enter entryPoint) int {
 	return queryValue[int](t, db, "SELECT balance FROM wallets WHERE id = 1")
 }
 
-// With ConnectionIsolation, two concurrent handlers keep the updates that db.Transaction keeps. On MySQL and MariaDB, the
-// default level warns if and only if it keeps fewer. On PostgreSQL only doctor does.
+// Two concurrent handlers keep the updates that db.Transaction keeps, unless the application has asked for less.
 func TestConcurrentHandlersBehaveAsInTransaction(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -164,39 +137,16 @@ func TestConcurrentHandlersBehaveAsInTransaction(t *testing.T) {
 			if dsn == strictDSN && inGORM != 2 {
 				t.Fatalf("db.Transaction kept %d updates at the strict level, want 2", inGORM)
 			}
-			for level, want := range map[sql.IsolationLevel]int{sql.LevelDefault: 1, sql.LevelReadCommitted: 1, idempotency.ConnectionIsolation: inGORM} {
-				logs := &logRecorder{}
-				db := openDB(t, dbOptions{dsn: dsn, gorm: gorm.Config{Logger: logs}, config: idempotency.Config{Isolation: level}})
+			kept := map[sql.IsolationLevel]int{sql.LevelDefault: inGORM, sql.LevelReadCommitted: 1, idempotency.ConnectionIsolation: inGORM}
+			if testdb.Of(t).Has(testdb.MySQL) && inGORM == 2 {
+				delete(kept, sql.LevelDefault) // It is refused.
+			}
+			for level, want := range kept {
+				db := openDB(t, dbOptions{dsn: dsn, config: idempotency.Config{Isolation: level}})
 				if got := creditConcurrently(t, db, viaDo); got != want {
 					t.Errorf("%v on %s: kept %d updates, want %d", level, dsn, got, want)
 				}
-				wantWarnings := 0
-				if level == sql.LevelDefault && want < inGORM && testdb.Of(t).Has(testdb.MySQL) {
-					wantWarnings = 1
-				}
-				assertIsolationWarnings(t, logs, wantWarnings)
 			}
 		}
 	}, testdb.RowLocks)
-}
-
-func TestEveryStandaloneEntryPointWarnsOfLostUpdates(t *testing.T) {
-	t.Parallel()
-	eachOf(t, []string{"Do", "nested", "DoBatch", "Handler", "EventID", "IdempotencyKey"}, func(t *testing.T, enter entryPoint) {
-		logs := &logRecorder{}
-		db := openDB(t, dbOptions{dsn: withStrictIsolation(t, testdb.Of(t).DSN(t)), gorm: gorm.Config{Logger: logs}})
-		requireNoError(t, entryPoints["joined"](db, "joined", writeOrder))
-		assertIsolationWarnings(t, logs, 0)
-		requireNoError(t, enter(db, "first", writeOrder))
-		assertIsolationWarnings(t, logs, 1)
-		requireNoError(t, enter(db, "second", func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&order{}).Error }))
-		assertIsolationWarnings(t, logs, 1)
-	}, testdb.MySQL)
-}
-
-func assertIsolationWarnings(t *testing.T, logs *logRecorder, want int) {
-	t.Helper()
-	if warnings := logs.linesAt("warn", "isolation"); strings.Count(fmt.Sprint(warnings), "idempotency.ConnectionIsolation") != want {
-		t.Errorf("got the warnings %q, want %d about the isolation level", warnings, want)
-	}
 }

@@ -64,14 +64,11 @@ func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
 	})
 }
 
-func TestCancelledWriteAndExpiredReadCommit(t *testing.T) {
+func TestHandlerCommitsAfterAnExpiredRead(t *testing.T) {
 	t.Parallel()
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
 		db := openDB(t, dbOptions{})
 		requireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
-			cancelled, cancel := context.WithCancel(tx.Statement.Context)
-			cancel()
-			requireError(t, writeOrder(db.WithContext(cancelled)), context.Canceled)
 			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
 			defer cancel()
 			requireError(t, db.WithContext(expired).Find(&[]order{}).Error, context.DeadlineExceeded)

@@ -14,7 +14,7 @@ import (
 
 func openWithLockTimeout(t *testing.T) (db *gorm.DB, commit func()) {
 	t.Helper()
-	db, commit = openLockedWallet(t, dbOptions{})
+	db, commit = openLockedWallet(t, dbOptions{config: readCommitted})
 	mustExec(t, db, testdb.Of(t).ShortLockWait)
 	return db, commit
 }

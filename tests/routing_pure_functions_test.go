@@ -21,7 +21,7 @@ func TestReadsWithFunctionsDoNotCountAsWrites(t *testing.T) {
 			for range 70 {
 				queryValue[string](t, db, query)
 			}
-			if db.Exec(invalidInsert).Error == nil {
+			if db.Exec(duplicateInsert).Error == nil {
 				t.Error("got no error from an invalid write")
 			}
 			return writeOrder(db)

@@ -89,7 +89,7 @@ func TestStreamedWriteIsAppliedHoweverItsRowsAreRead(t *testing.T) {
 				requireNoError(t, viaDo(db, handleName+name, func(tx *gorm.DB) error {
 					db := globalHandle(db, tx)
 					err := read(db, openRows(t, handle(db, tx), queries.succeeding))
-					_ = db.Exec(invalidInsert).Error // Its rollback must not reach the write.
+					_ = db.Exec(duplicateInsert).Error // Its rollback must not reach the write.
 					return err
 				}))
 				want += 5
@@ -317,7 +317,7 @@ func TestFailedStreamedWriteIsRolledBackByClose(t *testing.T) {
 func TestRawBytesSurviveAStatementInTheLoop(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := openDB(t, dbOptions{})
+		db := openDB(t, dbOptions{config: readCommitted})
 		requireNoError(t, errors.Join(insertOrder(db, "first"), insertOrder(db, "other")))
 		var events []string
 		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {

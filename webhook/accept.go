@@ -17,6 +17,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/logline"
+	"github.com/gorm-idempotency/idempotency/internal/overrule"
 )
 
 // Accept returns a webhook endpoint that verifies each request like [Handler], passes the event to store, and responds
@@ -33,8 +34,8 @@ import (
 // Until then, store is retried after a transient database failure. If it fails, the response is 500, except 200 for
 // [idempotency.ErrSkip], 413 for an [http.MaxBytesError], and 422 for an error from [idempotency.Permanent].
 //
-// Unlike a handler, store runs outside a delivery, so its ErrSkip or Permanent is final even if one of its statements has
-// timed out or failed. Return that statement's error instead.
+// ErrSkip and Permanent count as ordinary errors after ctx has ended, or a GORM statement with ctx has timed out or failed
+// transiently.
 //
 // Accept panics where Handler does.
 func Accept(db *gorm.DB, sender Sender, store func(ctx context.Context, event Event) error) http.Handler {
@@ -141,7 +142,7 @@ func (a *acceptor) save(r *http.Request, event Event) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), gracePeriod)
 	defer cancel()
 	for delay := firstRetryDelay; ; delay = min(2*delay, maxStoreRetryDelay) {
-		err := a.store(ctx, event)
+		err := overrule.Watch(ctx, func(ctx context.Context) error { return a.store(ctx, event) })
 		if !idempotency.Transient(err) || sleep(ctx, delay) != nil {
 			return err
 		}

@@ -5,6 +5,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"log"
@@ -54,7 +55,8 @@ func run() error {
 	pool.SetMaxOpenConns(poolSize)
 	pool.SetMaxIdleConns(poolSize)
 
-	if err := gormDB.Use(idempotency.New(idempotency.Config{})); err != nil {
+	// The handlers rely on no stricter level. From version 11.6.2, MariaDB needs that choice.
+	if err := gormDB.Use(idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})); err != nil {
 		return err
 	}
 	// Omit these two steps if your deploy pipeline runs the migrations.

@@ -58,11 +58,13 @@ func (s *copyIn) flush(ctx context.Context) (driver.Result, error) {
 	if len(buffered) > 0 {
 		s.markSent()
 	}
+	ctx, done := s.conn.supervise(ctx, &Statement{Query: s.query})
 	var result driver.Result
 	err := s.conn.run(ctx, s.query, nil, func(sub *Subtx, _ access) (err error) {
 		result, err = sendCopy(ctx, sub.t.Conn, s.query, buffered)
 		return err
 	})
+	done(err)
 	return result, err
 }
 

@@ -149,7 +149,7 @@ func (s *Subtx) restoreSettings() error {
 	const query = "COMMIT" // The supervisor sees the errors of the triggers as those of the commit.
 	dialect := t.Dialect.(store.LocalSettings)
 	c := conn{connector: connector{subtx: s}, begun: s}
-	ctx, done := c.supervise(s.ctx, query, nil)
+	ctx, done := c.supervise(s.ctx, &Statement{Query: query})
 	err := t.runStatement(ctx, s, query, writeAccess, func() error {
 		if s.changesBeforeTenant != nil { // At the real commit, the triggers would lack the tenant.
 			if err := dialect.RunDeferredTriggers(ctx, t.Conn, s.changesBeforeTenant); err != nil {

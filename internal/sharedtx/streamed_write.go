@@ -32,7 +32,7 @@ type streamedWrite struct {
 // beginStreamedWrite reports the query to the supervisor as successful. That cannot wait for the last row, which any
 // goroutine may read: the supervisor identifies a write by the goroutine and the line that sent it.
 func (c *conn) beginStreamedWrite(ctx context.Context, query string, args []any, done func(error)) *streamedWrite {
-	_, report := c.supervise(ctx, query, args)
+	_, report := c.supervise(ctx, &Statement{Query: query, Args: args})
 	report(nil)
 	return &streamedWrite{ctx: ctx, query: query, done: done}
 }

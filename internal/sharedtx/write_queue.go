@@ -2,7 +2,6 @@ package sharedtx
 
 import (
 	"context"
-	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
@@ -158,17 +157,6 @@ func (t *Transaction) isOpen(sub *Subtx) bool { return slices.Contains(t.open, s
 
 func (t *Transaction) isWriter(tx *Subtx) bool {
 	return slices.ContainsFunc(t.writers, func(w writer) bool { return w.tx == tx })
-}
-
-// treatsReadAsLock reports whether a plain read of sub counts as a lock. Outside a handler, the isolation level would
-// keep sub's transaction from overwriting a concurrent change to the rows that it has read.
-func (t *Transaction) treatsReadAsLock(sub *Subtx) bool {
-	tx := sub.logicalTx()
-	mayWrite := t.isOpen(tx) && !tx.readOnly
-	alwaysSerializable := t.Dialect.IsolationQuery() == ""
-	usesSessionLevel := t.Isolation == sql.LevelDefault && t.root.Owner != nil // That can be any level.
-	readsAreRepeatable := alwaysSerializable || usesSessionLevel || t.Isolation >= sql.LevelRepeatableRead
-	return mayWrite && readsAreRepeatable
 }
 
 // waitTimeoutError is returned for a write that one transaction has blocked for too long.

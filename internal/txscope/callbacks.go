@@ -6,6 +6,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/overrule"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -177,6 +178,7 @@ func afterAll(op operation) func(*gorm.DB) {
 	return func(db *gorm.DB) {
 		releaseStatement(db)
 		recordExpiredStatement(db, op)
+		overrule.RecordStatement(db)
 		recordUnsentStatement(db)
 		recordHookError(db)
 		restoreCancelledContext(db)

@@ -8,6 +8,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/overrule"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
@@ -58,6 +59,7 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 	switch {
 	case db.Error != nil && preventsCommit:
 		s.WriteExpired(ctx.Err(), gormconn.Callers())
+		s.recordFailedWrite(sharedtx.Statement{Query: db.Statement.SQL.String()}, ctx.Err())
 	case exceededDeadline(ctx):
 		s.recordTimedOutRead(sharedtx.Statement{Query: db.Statement.SQL.String(), Args: db.Statement.Vars})
 	}
@@ -66,6 +68,7 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 // RecordFailedCall must be called if a call of the library on db has failed. If it comes from a handler, and has exceeded its
 // deadline, it counts like a read that has.
 func RecordFailedCall(db *gorm.DB) {
+	overrule.RecordFailedCall(db.Statement.Context)
 	if Idle() || !exceededDeadline(db.Statement.Context) {
 		return
 	}
@@ -83,7 +86,7 @@ func (s *Scope) recordTimedOutRead(statement sharedtx.Statement) {
 	for scope := s; scope != nil; scope = scope.Outer() {
 		scope.failed.add(failedStatement{
 			query:    statement.Query,
-			identity: identity(statement, scope.started),
+			identity: overrule.Identity(statement.Query, statement.Args, scope.started),
 			err:      context.DeadlineExceeded,
 
 			interruptedRead: true,

@@ -1,14 +1,11 @@
 package txscope
 
 import (
-	"database/sql"
-	"database/sql/driver"
-	"fmt"
 	"reflect"
 	"slices"
 	"sync"
-	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/overrule"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -43,14 +40,11 @@ type failedStatement struct {
 }
 
 // recordFailure records a statement's error with this handler and the enclosing ones, if a redelivery may succeed. It
-// passes the other errors of writes to the owner.
+// passes the other errors to recordFailedWrite.
 func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 	transient := s.Dialect.IsTransient(err)
 	if !transient && !s.Dialect.IsInterrupted(err) {
-		isHandlersWrite := s.Tx != nil && s.Dialect.Syntax().ModifiesRows(statement.Query)
-		if isHandlersWrite && !s.Dialect.IsTxAborted(err) {
-			s.Owner.WriteFailed(statement.Query, err)
-		}
+		s.recordFailedWrite(statement, err)
 		return
 	}
 	interruptedRead := !transient && s.Dialect.Syntax().IsRead(statement.Query)
@@ -65,7 +59,7 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 	for scope := first; scope != nil; scope = scope.Outer() {
 		scope.failed.add(failedStatement{
 			query:    statement.Query,
-			identity: identity(statement, scope.started),
+			identity: overrule.Identity(statement.Query, statement.Args, scope.started),
 			err:      errtree.Unhide(err),
 			bytes:    sizeOf(statement),
 			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
@@ -87,7 +81,7 @@ func (s *Scope) recordSuccess(statement sharedtx.Statement) {
 		if scope.MultipleEvents || scope.failed.find(sameQuery) == nil {
 			continue
 		}
-		retried := identity(statement, scope.started)
+		retried := overrule.Identity(statement.Query, statement.Args, scope.started)
 		scope.failed.remove(func(failed failedStatement) bool {
 			return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
 		})
@@ -126,7 +120,7 @@ func (s *Scope) LostConnectionDuring(bytes int) bool {
 func sizeOf(statement sharedtx.Statement) int {
 	size := len(statement.Query)
 	for _, arg := range statement.Args {
-		if text, isText := snapshot(arg).(string); isText {
+		if text, isText := overrule.Snapshot(arg).(string); isText {
 			size += len(text)
 		}
 	}
@@ -163,42 +157,4 @@ func (f *failedStatements) find(matches func(failedStatement) bool) error {
 		}
 	}
 	return nil
-}
-
-// identity returns the arguments that distinguish a retry from the same SQL for another row. It omits what a retry
-// computes again: the values that an UPDATE assigns, and times that were read from the clock after started.
-func identity(statement sharedtx.Statement, started time.Time) []any {
-	assigned := sqltext.AssignedParameters(statement.Query)
-	values := make([]any, len(statement.Args))
-	for i, arg := range statement.Args {
-		if slices.Contains(assigned, i) {
-			continue
-		}
-		value := snapshot(arg)
-		if !isClockReading(value, started) {
-			values[i] = value
-		}
-	}
-	return values
-}
-
-// snapshot returns the value of an argument, which may point to a variable that the handler reuses.
-func snapshot(arg any) any {
-	if named, ok := arg.(sql.NamedArg); ok {
-		arg = named.Value
-	}
-	value, err := driver.DefaultParameterConverter.ConvertValue(arg)
-	if err != nil { // Only the driver knows the type.
-		return fmt.Sprintf("%#v", arg)
-	}
-	if bytes, ok := value.([]byte); ok {
-		return string(bytes)
-	}
-	return value
-}
-
-// isClockReading reports whether value is a time between started and now. It allows for rounding to seconds.
-func isClockReading(value any, started time.Time) bool {
-	at, isTime := value.(time.Time)
-	return isTime && at.After(started.Add(-time.Second)) && time.Until(at) < time.Second
 }

@@ -101,7 +101,11 @@ func (tb *tables) withPlugin(s settings) *gorm.DB {
 	if tb.pluginHandles[s] == nil {
 		db, pool := tb.open(tb.database.Dialector(tb.dsn), s)
 		pool.SetMaxOpenConns(1)
-		requireNoError(tb.t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+		var config idempotency.Config
+		if tb.database.Has(testdb.MySQL) {
+			config.Isolation = sql.LevelReadCommitted // Programs lock missing rows.
+		}
+		requireNoError(tb.t, db.Use(idempotency.New(testdb.Configure(config))))
 		tb.pluginHandles[s] = db
 	}
 	return tb.pluginHandles[s]

@@ -55,7 +55,7 @@ func TestRollsBackFailsIfTheHandlerSucceeds(t *testing.T) {
 	}
 }
 
-func TestRollsBackFindsAnIgnoredError(t *testing.T) {
+func TestRollsBackFindsAnIgnoredViolation(t *testing.T) {
 	t.Parallel()
 	for name, store := range map[string]func(m *mockTest, tx *gorm.DB) error{
 		"tx":         func(_ *mockTest, tx *gorm.DB) error { return write(tx) },
@@ -63,12 +63,12 @@ func TestRollsBackFindsAnIgnoredError(t *testing.T) {
 	} {
 		run := func(m *mockTest, onError func(tx *gorm.DB, err error) error) error {
 			won := m.claim().Won()
-			m.expectWrite().WillReturnError(errMocked)
+			m.expectWrite().WillReturnError(gorm.ErrDuplicatedKey)
 			won.RollsBack()
 			return m.deliver(func(tx *gorm.DB) error { return onError(tx, store(m, tx)) })
 		}
 		passes(t, name+"/returns it", func(m *mockTest) {
-			m.requireError(run(m, func(_ *gorm.DB, err error) error { return err }), errMocked)
+			m.requireError(run(m, func(_ *gorm.DB, err error) error { return err }), gorm.ErrDuplicatedKey)
 		})
 		fails(t, name+"/returns nil", "gormtest: ", func(m *mockTest) {
 			_ = run(m, func(*gorm.DB, error) error { return nil })

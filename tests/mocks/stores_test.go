@@ -33,11 +33,12 @@ func innerCall(db *gorm.DB, handler func(*gorm.DB) error) error {
 	return err
 }
 
-func failingWrite(err error) step {
-	return step{
-		expect: func(m *mockTest, _ gormtest.ExpectedHandler) { m.expectWrite().WillReturnError(err) },
-		run:    func(m *mockTest, _ *gorm.DB) { m.requireError(write(m.db), err) },
+// violation returns an error that a handler may ignore. On PostgreSQL, it also aborts the statement's savepoint.
+func (m *mockTest) violation() error {
+	if m.db.Name() == "postgres" {
+		return errors.Join(gorm.ErrDuplicatedKey, &pgconn.PgError{Code: "23505"})
 	}
+	return gorm.ErrDuplicatedKey
 }
 
 var steps = map[string]step{
@@ -45,8 +46,10 @@ var steps = map[string]step{
 	"store write":       {expect: expectsWrite, run: func(m *mockTest, _ *gorm.DB) { m.requireNoError(write(m.db)) }},
 	"store read":        {expect: expectsRead, run: func(m *mockTest, _ *gorm.DB) { m.requireNoError(read(m.db)) }},
 	"store transaction": {expect: expectsWrite, run: func(m *mockTest, _ *gorm.DB) { m.requireNoError(m.db.Transaction(write)) }},
-	"store error":       failingWrite(errMocked),
-	"store violation":   failingWrite(&pgconn.PgError{Code: "23505"}),
+	"store violation": {
+		expect: func(m *mockTest, _ gormtest.ExpectedHandler) { m.expectWrite().WillReturnError(m.violation()) },
+		run:    func(m *mockTest, _ *gorm.DB) { m.requireError(write(m.db), gorm.ErrDuplicatedKey) },
+	},
 	"store rollback": {
 		expect: expectsWrite,
 		run:    func(m *mockTest, _ *gorm.DB) { m.requireError(m.db.Transaction(writeAndFail), errMocked) },

@@ -17,6 +17,19 @@ func IsLockingRead(query string) bool {
 	return false
 }
 
+// TakesLock reports whether a statement of PostgreSQL locks rows, a table or an advisory lock, other than by writing.
+func TakesLock(query string) bool {
+	l := lexer{text: query}
+	if l.next().is("LOCK") || IsLockingRead(query) {
+		return true
+	}
+	return mentionsLock(query) && !l.find(advisoryLockFunctions...).endsStatement()
+}
+
+var advisoryLockFunctions = append([]string{
+	"PG_ADVISORY_XACT_LOCK", "PG_ADVISORY_XACT_LOCK_SHARED", "PG_TRY_ADVISORY_XACT_LOCK", "PG_TRY_ADVISORY_XACT_LOCK_SHARED",
+}, sessionLockFunctions...)
+
 // startsLockingClause reports whether two consecutive tokens belong to FOR UPDATE, one of its variants, or MySQL's LOCK
 // IN SHARE MODE.
 func startsLockingClause(previous, t token) bool {

@@ -65,3 +65,17 @@ func (s Syntax) ModifiesRows(query string) bool {
 	}
 	return first.is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "CALL")
 }
+
+// CountsItsRows reports whether the number of rows that query affects or returns is the number that it has changed. That is not
+// so for a CALL, a write inside WITH, or several statements.
+func (s Syntax) CountsItsRows(query string) bool {
+	l := s.lexer(query)
+	statements := 0
+	for first := range l.statements() {
+		if !first.is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE") {
+			return false
+		}
+		statements++
+	}
+	return statements == 1
+}

@@ -146,6 +146,9 @@ func (l *lexer) skipModifiers(verb token) {
 	}
 	for l.accept(modifiers...) {
 	}
+	if ahead := *l; verb.is("DELETE") && !ahead.find("FROM").endsStatement() {
+		*l = ahead // MySQL allows an alias before FROM.
+	}
 }
 
 // WritesTo reports whether any part of query writes to a table, alters it or drops it. An empty schema matches any.

@@ -161,22 +161,27 @@ func (Dialect) IsInterrupted(err error) bool {
 	return hasNumber(err, erDiskFull, erTableFull, erQueryInterrupted, erMariaDBQueryTimeout, erMySQLQueryTimeout)
 }
 
-// ViolationOf implements store.Dialect.
-func (Dialect) ViolationOf(err error) store.Violation {
-	switch {
-	case hasNumber(err, erDuplicateEntry):
-		return store.UniqueViolation
-	case hasNumber(err, ruleViolations...):
-		return store.RuleViolation
-	}
-	return store.NoViolation
+// IsViolation implements store.Dialect.
+func (Dialect) IsViolation(err error) bool {
+	return hasNumber(err, violations...) || errtree.Any(err, isSignalled)
 }
 
-var ruleViolations = []errorNumber{
+// isSignalled recognizes the error of a SIGNAL that has set its own number. It does not unwrap.
+func isSignalled(err error) bool {
+	if !isDriverError(err) {
+		return false
+	}
+	state := reflect.Indirect(reflect.ValueOf(err)).FieldByName("SQLState")
+	return state.IsValid() && state.CanInterface() && state.Interface() == [5]byte{'4', '5', '0', '0', '0'}
+}
+
+var violations = []errorNumber{
+	erDuplicateEntry,
 	1216, // ER_NO_REFERENCED_ROW
 	1217, // ER_ROW_IS_REFERENCED
 	1451, // ER_ROW_IS_REFERENCED_2
 	1452, // ER_NO_REFERENCED_ROW_2
+	1644, // ER_SIGNAL_EXCEPTION
 	3819, // ER_CHECK_CONSTRAINT_VIOLATED on MySQL
 	4025, // ER_CONSTRAINT_FAILED on MariaDB
 }
@@ -285,21 +290,26 @@ func hasNumber(err error, numbers ...errorNumber) bool {
 	return errtree.Any(err, func(err error) bool { return slices.Contains(numbers, numberOf(err)) })
 }
 
-// numberOf returns the server's error number, or 0. It does not unwrap. It uses reflection because the library imports
-// no driver, and ignores the package path so that forks of go-sql-driver/mysql work.
+// numberOf returns the server's error number, or 0. It does not unwrap.
 func numberOf(err any) errorNumber {
 	if recognized, ok := err.(recognizedError); ok {
 		return recognized.number
 	}
-	value := reflect.Indirect(reflect.ValueOf(err))
-	if value.Kind() != reflect.Struct || value.Type().Name() != "MySQLError" {
+	if !isDriverError(err) {
 		return 0
 	}
-	number := value.FieldByName("Number")
+	number := reflect.Indirect(reflect.ValueOf(err)).FieldByName("Number")
 	if number.CanUint() {
 		return errorNumber(number.Uint())
 	}
 	return 0
+}
+
+// isDriverError uses reflection because the library imports no driver, and ignores the package path so that forks of
+// go-sql-driver/mysql work. It does not unwrap.
+func isDriverError(err any) bool {
+	value := reflect.Indirect(reflect.ValueOf(err))
+	return value.Kind() == reflect.Struct && value.Type().Name() == "MySQLError"
 }
 
 // isInvalidConn finds the driver's ErrInvalidConn, which has no type of its own.

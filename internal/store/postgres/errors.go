@@ -171,22 +171,23 @@ func (Dialect) IsInterrupted(err error) bool {
 	return hasState(err, "57014", "53") // query_canceled, insufficient_resources
 }
 
-// ViolationOf implements store.Dialect.
-func (Dialect) ViolationOf(err error) store.Violation {
+// IsViolation implements store.Dialect.
+func (Dialect) IsViolation(err error) bool {
 	switch SQLState(err) {
-	case "23505": // unique_violation
-		return store.UniqueViolation
-	case "23001", // restrict_violation
+	case "23505", // unique_violation
+		"23001", // restrict_violation
 		"23503", // foreign_key_violation
-		"23P01": // exclusion_violation
-		return store.RuleViolation
+		"23P01", // exclusion_violation
+		"P0001": // raise_exception
+		return true
 	case "23514": // check_violation
-		if !errtree.Any(err, isMissingPartition) {
-			return store.RuleViolation
-		}
+		return !errtree.Any(err, isMissingPartition)
 	}
-	return store.NoViolation
+	return errtree.Any(err, isRaised)
 }
+
+// isRaised recognizes the error of PL/pgSQL's RAISE, which can have any code. It does not unwrap.
+func isRaised(err error) bool { return textField(err, "Routine") == "exec_stmt_raise" }
 
 // isMissingPartition recognizes the check_violation of a row for which a table has no partition. It does not unwrap.
 func isMissingPartition(err error) bool { return textField(err, "Routine") == "ExecFindPartition" }

@@ -53,25 +53,15 @@ func (Dialect) IsInterrupted(err error) bool {
 	return hasCode(err, codeInterrupt, codeFull, codeNoMemory)
 }
 
-// ViolationOf implements store.Dialect. All constraints share a primary result code, and each driver exposes the extended code
-// differently, so it reads the beginning of SQLite's message.
-func (Dialect) ViolationOf(err error) store.Violation {
-	violates := func(message *regexp.Regexp) bool {
-		return errtree.Any(err, func(err error) bool { return codeOf(err) == codeConstraint && message.MatchString(err.Error()) })
-	}
-	switch {
-	case violates(uniqueMessage):
-		return store.UniqueViolation
-	case violates(ruleMessage):
-		return store.RuleViolation
-	}
-	return store.NoViolation
+// IsViolation implements store.Dialect. All constraints share a primary result code with a trigger's RAISE, and each driver exposes
+// the extended code differently, so it reads the beginning of SQLite's message.
+func (Dialect) IsViolation(err error) bool {
+	return errtree.Any(err, func(err error) bool {
+		return codeOf(err) == codeConstraint && !invalidValueMessage.MatchString(err.Error())
+	})
 }
 
-var (
-	uniqueMessage = messagePattern(`UNIQUE constraint failed`)
-	ruleMessage   = messagePattern(`(?:CHECK|FOREIGN KEY) constraint failed`)
-)
+var invalidValueMessage = messagePattern(`(?:NOT NULL constraint failed|cannot store \w+ value in)`)
 
 // The functions from here to recognize read an error's text, so they are only for errors of the library's own
 // statements: any other text may quote a payload.

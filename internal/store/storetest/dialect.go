@@ -158,7 +158,6 @@ func testTxControl(f *fixture) {
 
 func testIsolation(f *fixture) {
 	hasLevels := f.store.IsolationQuery() != ""
-	wantEqual(f, "has a SessionIsolationQuery", f.store.SessionIsolationQuery() != "", hasLevels)
 	if !hasLevels {
 		wantEqual(f, "ReportsTxIsolation", f.config.Capabilities.ReportsTxIsolation, false)
 		return
@@ -166,7 +165,7 @@ func testIsolation(f *fixture) {
 	levelOf := func(conn gorm.ConnPool, query string) string {
 		return strings.ToUpper(queryValue[string](f, conn, query))
 	}
-	sessionLevel := levelOf(f.pool, f.store.SessionIsolationQuery())
+	sessionLevel := levelOf(f.pool, f.store.IsolationQuery())
 	if sessionLevel != "READ COMMITTED" && sessionLevel != "REPEATABLE READ" {
 		f.Errorf("level of the session: got %q, want READ COMMITTED or REPEATABLE READ", sessionLevel)
 	}
@@ -182,7 +181,6 @@ func testIsolation(f *fixture) {
 			want = strings.ToUpper(level.String())
 		}
 		wantEqual(f, "level of the transaction", levelOf(tx.Conn(), f.store.IsolationQuery()), want)
-		wantEqual(f, "level of the session", levelOf(tx.Conn(), f.store.SessionIsolationQuery()), sessionLevel)
 
 		// The transaction really has the level that the call asked for.
 		before := queryValue[int](f, tx.Conn(), countEffects)

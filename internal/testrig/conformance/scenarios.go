@@ -55,9 +55,10 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 			wg.Go(func() { _ = write(db.WithContext(tx.Statement.Context)) })
 		}
 		wg.Wait()
-		requireFailure(t, db.Exec("INSERT INTO nowhere VALUES (1)").Error, nil, "nowhere")
+		const duplicate = "INSERT INTO orders (id, event) VALUES (9999, ''), (9999, '')"
+		requireFailure(t, db.Exec(duplicate).Error, nil, "")
 		if !abortsOnError {
-			requireFailure(t, tx.Exec("INSERT INTO nowhere VALUES (1)").Error, nil, "nowhere")
+			requireFailure(t, tx.Exec(duplicate).Error, nil, "")
 		}
 		for _, handle := range []*gorm.DB{db, tx} {
 			requireFailure(t, handle.Transaction(failing), errHandler, "")

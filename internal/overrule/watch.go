@@ -1,0 +1,123 @@
+package overrule
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"errors"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+)
+
+// watch has the temporary failures of one call of Watch that have not been retried successfully.
+type watch struct {
+	started time.Time
+
+	mu       sync.Mutex
+	failures []failure
+}
+
+type failure struct {
+	query    string
+	identity []any
+	err      error
+}
+
+type watchKey struct{}
+
+// runningWatches saves all other statements the search of their context.
+var runningWatches atomic.Int32
+
+// Watch calls a function that runs outside a handler's transaction, and returns its error. It overrules a final error if ctx has
+// ended, or if a GORM statement with fn's context has failed temporarily, and fn has not retried it successfully.
+func Watch(ctx context.Context, fn func(context.Context) error) error {
+	w := &watch{started: time.Now()}
+	runningWatches.Add(1)
+	defer runningWatches.Add(-1)
+	err := fn(context.WithValue(ctx, watchKey{}, w))
+	if !IsFinal(err) {
+		return err
+	}
+	if cause := cmp.Or(ctx.Err(), w.firstError()); cause != nil {
+		return Because(cause, err)
+	}
+	return err
+}
+
+// RecordStatement must be called after each GORM statement.
+func RecordStatement(db *gorm.DB) {
+	ctx := db.Statement.Context
+	w := watchOf(ctx)
+	if w == nil || db.DryRun {
+		return
+	}
+	query := db.Statement.SQL.String()
+	err := db.Error
+	if row, isRow := db.Statement.Dest.(*sql.Row); isRow && err == nil {
+		err = row.Err()
+	}
+	switch {
+	case err == nil, errors.Is(err, gorm.ErrRecordNotFound):
+		w.forgetRetried(query, db.Statement.Vars)
+	case errors.Is(ctx.Err(), context.DeadlineExceeded):
+		w.add(query, db.Statement.Vars, ctx.Err())
+	case isTemporary(err) && !sqltext.IsLockProbe(query):
+		w.add(query, db.Statement.Vars, err)
+	}
+}
+
+// RecordFailedCall must be called if a call of the library with ctx has failed.
+func RecordFailedCall(ctx context.Context) {
+	if w := watchOf(ctx); w != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		w.add("", nil, ctx.Err())
+	}
+}
+
+// watchOf returns the watch of a context, which may be nil, or nil if it has none.
+func watchOf(ctx context.Context) *watch {
+	if ctx == nil || runningWatches.Load() == 0 {
+		return nil
+	}
+	w, _ := ctx.Value(watchKey{}).(*watch)
+	return w
+}
+
+// isTemporary tries each dialect, because the statement may be for another database than the event's.
+func isTemporary(err error) bool {
+	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool {
+		return dialect.IsTransient(err) || dialect.IsInterrupted(err) || dialect.IsUnavailable(err)
+	})
+}
+
+func (w *watch) add(query string, args []any, err error) {
+	failed := failure{query: query, identity: Identity(query, args, w.started), err: err}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.failures = append(w.failures, failed)
+}
+
+func (w *watch) forgetRetried(query string, args []any) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.failures = slices.DeleteFunc(w.failures, func(failed failure) bool {
+		return query != "" && failed.query == query && reflect.DeepEqual(failed.identity, Identity(query, args, w.started))
+	})
+}
+
+func (w *watch) firstError() error {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if len(w.failures) == 0 {
+		return nil
+	}
+	return w.failures[0].err
+}

@@ -1,0 +1,139 @@
+package tests
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// outsideFunctions has the functions that run outside a transaction, and can end an event's retries. Each entry delivers an
+// event to fn, and reports whether it would be retried.
+var outsideFunctions = map[string]func(t *testing.T, db *gorm.DB, id string, fn func(context.Context) error) bool{
+	"WithBefore": func(t *testing.T, db *gorm.DB, id string, fn func(context.Context) error) bool {
+		before := idempotency.WithBefore(func(ctx context.Context, _ string) error { return fn(ctx) })
+		decision := idempotency.Decide(viaIdempotent(db, id, mustNotRun(t), before))
+		return decision == idempotency.Retry || decision == idempotency.Pause
+	},
+	"HandleExternal": func(t *testing.T, db *gorm.DB, id string, fn func(context.Context) error) bool {
+		requireNoError(t, viaInbox(db, func(in *inbox.Inbox) error {
+			in.HandleExternal(id, func(ctx context.Context, _ string, _ inbox.Message) (func(*gorm.DB) error, error) {
+				return nil, fn(ctx)
+			})
+			return in.Add(db, inbox.Message{Source: id, ID: id})
+		}))
+		return queryValue[int](t, db, "SELECT count(*) FROM idempotency_keys_inbox WHERE source = ? AND run_at IS NOT NULL", id) == 1
+	},
+	"Accept": func(t *testing.T, db *gorm.DB, id string, fn func(context.Context) error) bool {
+		called := false
+		err := postEvent(t.Context(), id, webhook.Accept(db, trustedSender, func(ctx context.Context, _ webhook.Event) error {
+			if called { // The endpoint itself retries after a transient error.
+				return errDeclined
+			}
+			called = true
+			return fn(ctx)
+		}))
+		return err != nil && err.Error() == "not acknowledged: status 500"
+	},
+}
+
+func findOrder(db *gorm.DB) error { return db.Take(&order{}, "event = ?", "missing").Error }
+
+// afterDeadline calls send with a context whose deadline has passed.
+func afterDeadline(ctx context.Context, db *gorm.DB, send func(*gorm.DB) error) error {
+	ctx, cancel := context.WithTimeout(ctx, 0)
+	defer cancel()
+	return send(db.WithContext(ctx))
+}
+
+func TestFinalErrorAfterATimeoutOutsideTheTransactionIsRetried(t *testing.T) {
+	t.Parallel()
+	scanRow := func(db *gorm.DB) error { return db.Raw("SELECT 1").Row().Scan(new(int)) }
+	lookUp := func(db *gorm.DB) error {
+		_, err := idempotency.Lookup(db.Statement.Context, db, "s", "other")
+		return err
+	}
+	programs := map[string]struct {
+		fail        func(context.Context, *gorm.DB) error
+		wantRetried bool
+	}{
+		"deadline":           {fail: func(ctx context.Context, db *gorm.DB) error { return afterDeadline(ctx, db, findOrder) }, wantRetried: true},
+		"deadline of Row":    {fail: func(ctx context.Context, db *gorm.DB) error { return afterDeadline(ctx, db, scanRow) }, wantRetried: true},
+		"deadline of Lookup": {fail: func(ctx context.Context, db *gorm.DB) error { return afterDeadline(ctx, db, lookUp) }, wantRetried: true},
+		"not found":          {fail: func(ctx context.Context, db *gorm.DB) error { return findOrder(db.WithContext(ctx)) }},
+		"successful retry": {fail: func(ctx context.Context, db *gorm.DB) error {
+			return errors.Join(afterDeadline(ctx, db, findOrder), findOrder(db.WithContext(ctx)))
+		}},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{dsn: testdb.Of(t).InboxDSN(t)})
+		for function, isRetried := range outsideFunctions {
+			for name, program := range programs {
+				for _, final := range []error{idempotency.ErrSkip, idempotency.Permanent(errDeclined)} {
+					id := function + ", " + name + ", " + final.Error()
+					retried := isRetried(t, db, id, func(ctx context.Context) error {
+						if program.fail(ctx, db) == nil {
+							t.Errorf("%s: got no error, want one", id)
+						}
+						return final
+					})
+					if retried != program.wantRetried {
+						t.Errorf("%s: retried is %t, want %t", id, retried, program.wantRetried)
+					}
+				}
+			}
+		}
+	})
+}
+
+func TestSkipAfterAServersTimeoutOutsideTheTransactionIsRetried(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{dsn: testdb.Of(t).InboxDSN(t)})
+		for function, isRetried := range outsideFunctions {
+			retried := isRetried(t, db, function, func(ctx context.Context) error {
+				_ = db.WithContext(idempotency.WithoutScope(ctx)).Exec("SET LOCAL statement_timeout = 1; SELECT pg_sleep(10)")
+				return idempotency.ErrSkip
+			})
+			if !retried {
+				t.Errorf("%s: the event was acknowledged, want a retry", function)
+			}
+		}
+	}, testdb.PostgreSQL)
+}
+
+func TestRejectionAfterATimeoutIsNotStored(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		respondAfterTimeout := func(status int) func(*gorm.DB) error {
+			return func(tx *gorm.DB) error {
+				assertError(t, afterDeadline(tx.Statement.Context, db, findOrder), context.DeadlineExceeded)
+				return idempotency.Respond(tx, status, nil)
+			}
+		}
+		requireError(t, viaDo(db, "rejection", respondAfterTimeout(http.StatusNotFound)), context.DeadlineExceeded)
+		assertNoKey(t, db, "s", "rejection")
+		requireNoError(t, viaDo(db, "success", respondAfterTimeout(http.StatusOK)))
+
+		once := webhook.IdempotencyKey(db, func(*http.Request) string { return "client" })
+		err := postEvent(t.Context(), "e", once(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if afterDeadline(r.Context(), db, findOrder) != nil {
+				http.NotFound(w, r)
+			}
+		})))
+		if err == nil || err.Error() != "not acknowledged: status 500" {
+			t.Errorf("got %v, want the status 500", err)
+		}
+		assertKeyCount(t, db, "http", 0)
+	})
+}
+
+var errDeclined = errors.New("declined")
