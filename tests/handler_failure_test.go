@@ -70,9 +70,7 @@ var failureEntryPoints = map[string]failuresuite.EntryPoint{
 		return postPayload(t.Context(), id, webhook.EventID(db, trustedSender)(respondingWithError(db, handler)))
 	},
 	"IdempotencyKey": func(t *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {
-		outcome := postPayload(t.Context(), id, webhook.IdempotencyKey(db, anyClient)(respondingWithError(db, handler)))
-		outcome.StoresRejections = true
-		return outcome
+		return postPayload(t.Context(), id, webhook.IdempotencyKey(db, anyClient)(respondingWithError(db, handler)))
 	},
 
 	"Handle": func(t *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {

@@ -2,6 +2,7 @@ package webhook
 
 import (
 	"net/http"
+	"slices"
 	"sync"
 )
 
@@ -37,19 +38,25 @@ func (c *commitRules) add(rule CommitRule) {
 }
 
 // accept reports whether all rules accept the response. If there are none, byDefault decides.
-func (c *commitRules) accept(response *recorder, byDefault func(status int) bool) bool {
+func (c *commitRules) accept(response *recorder, byDefault bool) bool {
+	switch {
+	case response.status >= http.StatusInternalServerError:
+		return false
+	case c.isEmpty():
+		return byDefault
+	}
+	return !c.reject(response.status, response.sent, response.body.Bytes())
+}
+
+// reject reports whether any rule rejects a response.
+func (c *commitRules) reject(status int, header http.Header, body []byte) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if response.status >= http.StatusInternalServerError {
-		return false
-	}
-	if len(c.rules) == 0 {
-		return byDefault(response.status)
-	}
-	for _, rule := range c.rules {
-		if !rule(response.status, response.sent, response.body.Bytes()) {
-			return false
-		}
-	}
-	return true
+	return slices.ContainsFunc(c.rules, func(rule CommitRule) bool { return !rule(status, header, body) })
+}
+
+func (c *commitRules) isEmpty() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.rules) == 0
 }

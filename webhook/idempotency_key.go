@@ -78,7 +78,8 @@ func MaxBody(limit int64) Option { return func(s *settings) { s.maxBody = limit 
 // Middleware that begins a transaction for each request must run inside this one.
 //
 // A response below 500 commits the handler's writes and is stored, except for 401, 403, 408, 425 and 429. Those roll
-// back, so that a retry with a new token does not receive the old rejection. [CommitIf] replaces this rule. A 5xx
+// back, so that a retry with a new token does not receive the old rejection. If a 401, 403 or 429 would discard a write, such
+// as a count of wrong PINs, the client gets 500 instead, and the log has the remedies. [CommitIf] replaces these rules. A 5xx
 // response, a panic, the 409 of [Error], and a failed gRPC, gRPC-Web or Connect streaming call always roll back. Writes that
 // bypass GORM are not rolled back, nor are those of an existing worker goroutine that does not receive the context.
 //
@@ -148,7 +149,7 @@ func IdempotencyKey(db *gorm.DB, owner func(*http.Request) string, opts ...Optio
 	for _, opt := range opts {
 		opt(&s)
 	}
-	m := middleware{endpoint: e, commit: *s.commit, commitsByDefault: isFinalStatus, needsWholeResponse: true}
+	m := middleware{endpoint: e, commit: *s.commit, commitsByDefault: isFinalStatus, needsWholeResponse: true, refusesDenials: true}
 	return func(next http.Handler) http.Handler {
 		h := &keyHandler{
 			wrappedHandler: wrappedHandler{middleware: m, next: next},

@@ -30,6 +30,9 @@ type middleware struct {
 	// needsWholeResponse is true if a response that may be truncated must roll back. A webhook's response is only an
 	// acknowledgement, and its handler may keep working after it.
 	needsWholeResponse bool
+
+	// refusesDenials is true if a denial must not discard a write silently. See denial.go.
+	refusesDenials bool
 }
 
 // wrappedHandler is a middleware applied to one handler.
@@ -154,17 +157,28 @@ func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
 	if x.response.writeErr != nil { // A truncated body must not be checked, stored or sent.
 		return x.response.writeErr
 	}
-	failed, err := rpcFailed(x.r.Header, x.response)
+	rpc, err := rpcOutcomeOf(x.r.Header, x.response)
 	if err != nil {
 		return err
 	}
-	if !failed && !x.asksForRetry(state) && state.rules.accept(x.response, x.handler.commitsByDefault) {
+	if rpc == rpcNotFailed && !x.asksForRetry(state) && state.rules.accept(x.response, x.commitsByDefault(state)) {
 		if x.response.endedWithClient && x.handler.needsWholeResponse {
 			return errEndedWithClient
 		}
 		return ctx.Err() // A handler whose context has ended may have cut its response short.
 	}
+	if rpc == rpcDenied || isDenial(x.response.status) {
+		if err := state.refuseDenial(x.response.status, x.response.sent, x.response.body.Bytes()); err != nil {
+			return err
+		}
+	}
 	return x.explainRollback(ctx, state)
+}
+
+// commitsByDefault reports whether the response commits if the application has no rule.
+func (x *exchange) commitsByDefault(state *handlerState) bool {
+	isPermanentError := state.permanentStatus.Load() == int64(x.response.status)
+	return x.handler.commitsByDefault(x.response.status) && !isPermanentError
 }
 
 // asksForRetry reports whether the response is this package's 409. If that were stored, no retry could succeed.

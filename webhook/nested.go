@@ -40,6 +40,9 @@ type handlerState struct {
 	rules   commitRules
 	uploads *uploads
 
+	// checkDenial is the result of watchWrites. It is nil for a webhook, whose sender has no PIN to guess.
+	checkDenial func() error
+
 	// limitStream makes the handler's context end a grace period after the client has left. It may be called repeatedly.
 	limitStream func()
 
@@ -48,6 +51,9 @@ type handlerState struct {
 
 	// inFlight is true once this package has responded with ErrInFlight inside the handler.
 	inFlight atomic.Bool
+
+	// permanentStatus is the status with which this package has responded to a Permanent error inside the handler, or 0.
+	permanentStatus atomic.Int64
 
 	// overruled is true once an error of the handler has been replaced.
 	overruled atomic.Bool
@@ -66,6 +72,9 @@ type visit struct {
 // newHandlerState returns the state of a run that starts at h.
 func newHandlerState(call context.Context, h *wrappedHandler, r *http.Request, uploads *uploads) *handlerState {
 	state := &handlerState{request: r.Context(), call: call, enclosing: enclosingHandler(r.Context()), uploads: uploads}
+	if h.refusesDenials {
+		state.checkDenial = watchWrites(call)
+	}
 	state.rules.add(h.commit)
 	state.visits.Store(visit{handler: h, path: r.URL.Path}, true)
 	return state
@@ -96,6 +105,13 @@ func (s *handlerState) overrule(err error) error {
 func markInFlight(ctx context.Context) {
 	for state := enclosingHandler(ctx); state != nil; state = state.enclosing {
 		state.inFlight.Store(true)
+	}
+}
+
+// markPermanent tells the handlers that ctx belongs to that a response with that status may be for a Permanent error.
+func markPermanent(ctx context.Context, status int) {
+	for state := enclosingHandler(ctx); state != nil; state = state.enclosing {
+		state.permanentStatus.Store(int64(status))
 	}
 }
 

@@ -31,8 +31,8 @@ type recorder struct {
 	// onStream is called when the handler turns out to stream: it flushes repeatedly, or calls CloseNotify.
 	onStream func()
 
-	// overrule implements Overrule.
-	overrule func(error) error
+	// state is that of the handler, whose errors Rollback and Overrule review.
+	state *handlerState
 
 	// outer is a copy of the headers that outer middleware had set on w before the handler ran.
 	outer http.Header
@@ -116,7 +116,7 @@ func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, state *h
 		ctx:           ctx,
 		clientLeft:    state.clientLeft,
 		onStream:      state.limitStream,
-		overrule:      state.overrule,
+		state:         state,
 		outer:         outer,
 		startedBefore: responseStarted(w),
 		ginOrEcho:     isGinOrEcho(w),

@@ -46,7 +46,7 @@ func rpcType(header http.Header) string {
 	return ""
 }
 
-// limitRPCCompression removes the algorithms that rpcFailed cannot decode from those that a request accepts.
+// limitRPCCompression removes the algorithms that rpcOutcomeOf cannot decode from those that a request accepts.
 func limitRPCCompression(request http.Header) {
 	kind := rpcType(request)
 	if kind == "" || kind == grpcType { // Plain gRPC uses HTTP trailers, which are not compressed.
@@ -99,34 +99,55 @@ func extendTimeout(digits string, unit time.Duration) (milliseconds string, ok b
 	return strconv.FormatInt(extended.Milliseconds(), 10), true
 }
 
-// rpcFailed reports whether the response belongs to a failed call. It returns errRPCStatus if the outcome is unknown.
-func rpcFailed(request http.Header, response *recorder) (bool, error) {
+// rpcOutcome is what a response means to an RPC client.
+type rpcOutcome int
+
+const (
+	rpcNotFailed rpcOutcome = iota // The call has succeeded, or the request is no RPC.
+	rpcDenied                      // The code is Unauthenticated, PermissionDenied or ResourceExhausted.
+	rpcFailed                      // The call has failed in any other way.
+)
+
+// rpcOutcomeOf returns errRPCStatus if the outcome is unknown.
+func rpcOutcomeOf(request http.Header, response *recorder) (rpcOutcome, error) {
 	kind := cmp.Or(rpcType(response.sent), rpcType(request))
 	if kind == "" {
-		return false, nil
+		return rpcNotFailed, nil
 	}
 	if response.status != http.StatusOK {
-		return true, nil
+		return rpcFailed, nil
 	}
 	if kind == connectStreamType {
-		return connectStreamFailed(response)
+		return connectStreamOutcome(response)
 	}
-	status := grpcStatus(response, kind)
-	if status == "" {
-		return false, errRPCStatus
+	switch grpcStatus(response, kind) {
+	case "":
+		return rpcFailed, errRPCStatus
+	case "0":
+		return rpcNotFailed, nil
+	case "16", "7", "8":
+		return rpcDenied, nil
 	}
-	return status != "0", nil
+	return rpcFailed, nil
 }
 
-// connectStreamFailed reports whether the last frame of a Connect stream contains an error.
-func connectStreamFailed(response *recorder) (bool, error) {
+// connectStreamOutcome reads the error in the last frame of a Connect stream.
+func connectStreamOutcome(response *recorder) (rpcOutcome, error) {
 	var end struct {
 		Error any `json:"error"`
 	}
 	if err := json.Unmarshal(endFrame(response, connectStreamType, connectEndFlag), &end); err != nil {
-		return false, errRPCStatus
+		return rpcFailed, errRPCStatus
 	}
-	return end.Error != nil, nil
+	if end.Error == nil {
+		return rpcNotFailed, nil
+	}
+	fields, _ := end.Error.(map[string]any)
+	switch fields["code"] {
+	case "unauthenticated", "permission_denied", "resource_exhausted":
+		return rpcDenied, nil
+	}
+	return rpcFailed, nil
 }
 
 // grpcStatus returns the status code of a gRPC or gRPC-Web response, or "".

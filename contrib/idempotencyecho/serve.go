@@ -51,9 +51,8 @@ func runInTransaction(c *echo.Context, w http.ResponseWriter, r *http.Request, n
 	c.SetRequest(r)
 	c.SetResponse(response)
 	if err := next(c); err != nil {
-		err = cmp.Or(overrule(w, err), err)
 		webhook.Rollback(w, statusOf(err))
-		return err
+		return cmp.Or(overrule(w, err), err)
 	}
 	failedOnSavedResponse := !startedBefore && sentStatus(outerResponse) >= http.StatusBadRequest
 	if failedOnSavedResponse {
@@ -75,7 +74,7 @@ func sentStatus(w http.ResponseWriter) int {
 	return response.Status
 }
 
-// overrule returns the failure with which idempotency.Do would replace a handler's ErrSkip or Permanent error, or nil if err
+// overrule returns the failure that replaces a handler's error, as after a timeout or a refused denial, or nil if err
 // stands. w is the middleware's writer.
 func overrule(w http.ResponseWriter, err error) error {
 	reviewer, ok := w.(interface{ Overrule(err error) error })

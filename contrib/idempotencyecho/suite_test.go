@@ -34,6 +34,10 @@ func start(t *testing.T, app routersuite.App) string {
 	e := echo.New()
 	e.HTTPErrorHandler = func(c *echo.Context, err error) {
 		status, text := app.HandleError(err)
+		var httpErr *echo.HTTPError
+		if errors.As(err, &httpErr) {
+			status = httpErr.Code
+		}
 		if errors.Is(err, echo.ErrNotFound) {
 			status = http.StatusNotFound
 		}
@@ -129,4 +133,8 @@ func (s suiteContext) StreamUntilStopped(pause func()) error {
 		_ = http.NewResponseController(s.c.Response()).Flush()
 		pause()
 	}
+}
+
+func (suiteContext) Abort(status int) error {
+	return echo.NewHTTPError(status, "")
 }

@@ -32,6 +32,10 @@ func start(t *testing.T, app routersuite.App) string {
 	e := echo.New()
 	e.HTTPErrorHandler = func(err error, c echo.Context) {
 		status, text := app.HandleError(err)
+		var httpErr *echo.HTTPError
+		if errors.As(err, &httpErr) {
+			status = httpErr.Code
+		}
 		if errors.Is(err, echo.ErrNotFound) {
 			status = http.StatusNotFound
 		}
@@ -122,4 +126,8 @@ func (s suiteContext) StreamUntilStopped(pause func()) error {
 		_ = http.NewResponseController(s.c.Response()).Flush()
 		pause()
 	}
+}
+
+func (suiteContext) Abort(status int) error {
+	return echo.NewHTTPError(status)
 }

@@ -78,9 +78,8 @@ func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request, clien
 		return err
 	}
 	if err != nil {
-		err = cmp.Or(overrule(w, err), err)
 		webhook.Rollback(w, statusOf(err))
-		return err
+		return cmp.Or(overrule(w, err), err)
 	}
 	if dropped(c) {
 		webhook.Rollback(w, http.StatusInternalServerError)
@@ -139,7 +138,7 @@ func discardSuccess(c fiber.Ctx, outerHeader http.Header) {
 	response.SetStatusCode(http.StatusInternalServerError)
 }
 
-// overrule returns the failure with which idempotency.Do would replace a handler's ErrSkip or Permanent error, or nil if err
+// overrule returns the failure that replaces a handler's error, as after a timeout or a refused denial, or nil if err
 // stands. w is the middleware's writer.
 func overrule(w http.ResponseWriter, err error) error {
 	reviewer, ok := w.(interface{ Overrule(err error) error })

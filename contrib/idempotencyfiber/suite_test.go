@@ -143,3 +143,7 @@ func (s suiteContext) StreamUntilStopped(pause func()) error {
 		}
 	})
 }
+
+func (suiteContext) Abort(status int) error {
+	return fiber.NewError(status)
+}

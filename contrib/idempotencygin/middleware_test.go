@@ -63,7 +63,7 @@ func TestErrorsAndAborts(t *testing.T) {
 		"AbortWithError":      {respond: func(c *gin.Context) { c.AbortWithError(400, failed) }, status: 400, aborted: true, written: true},
 		"Abort":               {respond: func(c *gin.Context) { c.Abort() }, status: 500, aborted: true},
 		"AbortWithStatus":     {respond: func(c *gin.Context) { c.AbortWithStatus(204) }, status: 204, orders: 1, aborted: true, written: true},
-		"AbortWithStatusJSON": {respond: func(c *gin.Context) { c.AbortWithStatusJSON(401, 1) }, status: 401, aborted: true, written: true},
+		"AbortWithStatusJSON": {respond: func(c *gin.Context) { c.AbortWithStatusJSON(408, 1) }, status: 408, aborted: true, written: true},
 		"Status twice":        {respond: func(c *gin.Context) { c.Status(500); c.Status(202) }, status: 202, orders: 1},
 		"Redirect":            {respond: func(c *gin.Context) { c.Redirect(303, "/orders/1") }, status: 303, orders: 1},
 		"Hijack":              {respond: func(c *gin.Context) { _, _, err := c.Writer.Hijack(); c.Error(err) }, status: 500},

@@ -100,8 +100,12 @@ func TestLimitOnWrongPINs(t *testing.T) {
 				engine.POST("/", func(c *gin.Context) { c.JSON(http.StatusCreated, "paid") })
 
 				expectStatusOfPIN(t, engine, "payment", rightPIN, http.StatusCreated)
+				denial := http.StatusUnauthorized
+				if test.wantStatus == unlimited { // The middleware refuses to discard the count silently.
+					denial = http.StatusInternalServerError
+				}
 				for guess := range maxWrongPINs {
-					expectStatusOfPIN(t, engine, fmt.Sprint("guess_", guess), fmt.Sprint("000", guess), http.StatusUnauthorized)
+					expectStatusOfPIN(t, engine, fmt.Sprint("guess_", guess), fmt.Sprint("000", guess), denial)
 				}
 				expectStatusOfPIN(t, engine, "lucky_guess", rightPIN, test.wantStatus)
 			})

@@ -42,7 +42,7 @@ func serve(c *gin.Context, protect middleware) {
 	})).ServeHTTP(c.Writer, request)
 	returned = true
 
-	if result.errorStatus != 0 {
+	if result.errorStatus != 0 && !c.Writer.Written() {
 		c.Status(result.errorStatus) // gin's default of 200 would acknowledge writes that were rolled back.
 	}
 	if result.written || !ran {
@@ -110,21 +110,22 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 		return outcome{written: writer.Written()}
 	}
 
+	status := writer.Status()
+	keepsResponse := status >= http.StatusBadRequest && writer.Written()
+	if status < http.StatusBadRequest {
+		status = http.StatusInternalServerError
+	}
+	webhook.Rollback(w, status)
 	if reportedError {
 		overruleErrors(w, c.Errors[earlierErrors:])
 	}
-	if writer.Status() < http.StatusBadRequest {
-		webhook.Rollback(w, http.StatusInternalServerError)
-		return outcome{errorStatus: http.StatusInternalServerError}
-	}
-	webhook.Rollback(w, writer.Status())
-	if writer.Written() {
+	if keepsResponse {
 		return outcome{written: true}
 	}
-	return outcome{errorStatus: writer.Status()}
+	return outcome{errorStatus: status}
 }
 
-// overruleErrors replaces a handler's ErrSkip and Permanent errors where idempotency.Do would. w is the middleware's writer.
+// overruleErrors replaces a handler's errors after a timeout or a refused denial. w is the middleware's writer.
 func overruleErrors(w http.ResponseWriter, reported []*gin.Error) {
 	reviewer, ok := w.(interface{ Overrule(err error) error })
 	if !ok {

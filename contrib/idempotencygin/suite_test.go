@@ -3,6 +3,7 @@ package idempotencygin_test
 import (
 	"compress/gzip"
 	"context"
+	"errors"
 	"io"
 	"net/http"
 	"os"
@@ -161,4 +162,8 @@ func (s suiteContext) StreamUntilStopped(pause func()) error {
 		return true
 	})
 	return nil
+}
+
+func (s suiteContext) Abort(status int) error {
+	return s.c.AbortWithError(status, errors.New(http.StatusText(status)))
 }

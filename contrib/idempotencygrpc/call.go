@@ -79,10 +79,17 @@ func (c *call) runHandler(tx *gorm.DB) error {
 
 	ctx := grpc.NewContextWithServerTransportStream(tx.Statement.Context, stream)
 	ctx = context.WithValue(ctx, heldKey{id: c.id}, stream)
+	checkDenial := watchWrites(tx)
 	c.response.message, c.handlerErr = c.handler(ctx, c.request)
 	c.response.header, c.response.trailer = stream.close()
 	if c.work.graceExpired() {
 		return errClientLeft
+	}
+	if isDenial(c.handlerErr) {
+		if refusal := checkDenial(); refusal != nil {
+			c.handlerErr = nil
+			return refusal
+		}
 	}
 	if err := c.handlerErr; err != nil {
 		c.handlerErr = markUnavailable(ctx, err)

@@ -132,7 +132,23 @@ func overrule(tx *gorm.DB, err error) error {
 	return reviewer.Overrule(err)
 }
 
-// overruledError is such a failure, with the status of the handler's error. The client must not get the database's text.
+// isDenial reports whether a handler's error tells the client that it may not make its call now.
+func isDenial(err error) bool {
+	code := status.Code(err)
+	return code == codes.Unauthenticated || code == codes.PermissionDenied || code == codes.ResourceExhausted
+}
+
+// watchWrites returns a function that returns an error if a denial by the handler of tx would discard a write, such as a count
+// of wrong PINs.
+func watchWrites(tx *gorm.DB) (checkDenial func() error) {
+	watcher, ok := tx.Statement.Context.(interface{ WatchWrites() func() error })
+	if !ok {
+		return func() error { return nil }
+	}
+	return watcher.WatchWrites()
+}
+
+// overruledError is the result of overrule, with the status of the handler's error. The client must not get the database's text.
 type overruledError struct {
 	error
 

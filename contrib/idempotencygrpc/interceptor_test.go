@@ -302,3 +302,19 @@ func TestRowLockIsEnoughAtRepeatableRead(t *testing.T) {
 		}
 	}, testdb.MySQL)
 }
+
+func TestDenialThatWouldDiscardAWriteIsRefused(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, code := range []codes.Code{codes.Unauthenticated, codes.PermissionDenied, codes.ResourceExhausted} {
+			s := newShop(t, idempotency.Config{})
+			deny := func(context.Context) (any, error) { return nil, status.Error(code, "wrong PIN") }
+			requireInternal(t, s.serve(s.createThen(deny)).create("k").err)
+			s.requireLogged("make it in an earlier middleware or interceptor")
+			s.requireRows(0, 0)
+
+			withoutWrite := s.serve(func(ctx context.Context, _ any) (any, error) { return deny(ctx) })
+			requireStatus(t, withoutWrite.create("k").err, code, "wrong PIN")
+		}
+	})
+}

@@ -173,10 +173,6 @@ var (
 		"before the call":       (*bank).checkBeforeTheCall,
 		"before the middleware": (*bank).checkBeforeTheMiddleware,
 	}
-	endpointsThatRollBack = map[string]func(*bank) http.Handler{
-		"error":        (*bank).rejectWithAnError,
-		"default rule": (*bank).rejectWithTheDefaultRule,
-	}
 )
 
 // pinClient sends PINs to one bank.
@@ -302,7 +298,16 @@ func TestRollbackAllowsUnlimitedGuesses(t *testing.T) {
 		c.guess()
 		c.expect("lucky guess", rightPIN, http.StatusOK)
 		c.expectBalance(10)
-	}, endpointsThatRollBack)
+	}, map[string]func(*bank) http.Handler{"error": (*bank).rejectWithAnError})
+}
+
+// The refusal tells the developer, but does not stop an attacker.
+func TestDefaultRuleRefusesAWrongPIN(t *testing.T) {
+	t.Parallel()
+	eachPINEndpoint(t, func(c pinClient) {
+		c.expect("guess", "0000", http.StatusInternalServerError)
+		c.expect("payment", rightPIN, http.StatusOK)
+	}, map[string]func(*bank) http.Handler{"default rule": (*bank).rejectWithTheDefaultRule})
 }
 
 func TestCommitRuleForPINsIsAsPrinted(t *testing.T) {

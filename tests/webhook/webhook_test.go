@@ -92,8 +92,8 @@ func TestAPI(t *testing.T) {
 			{method: "POST", path: "/b", owner: "me", key: "1", body: "201", status: 201, text: "run 3 3a=b"},
 			{method: "PUT", path: "/a", owner: "me", key: "1", body: "404", status: 404, text: "run 4 4a=b"},
 			{method: "PUT", path: "/a", owner: "me", key: "1", body: "404", status: 404, text: "run 4 4true"},
-			{method: "POST", path: "/a", owner: "me", key: "2", body: "401", status: 401, text: "run 5 5a=b"},
-			{method: "POST", path: "/a", owner: "me", key: "2", body: "401", status: 401, text: "run 6 6a=b"},
+			{method: "POST", path: "/a", owner: "me", key: "2", body: "408", status: 408, text: "run 5 5a=b"},
+			{method: "POST", path: "/a", owner: "me", key: "2", body: "408", status: 408, text: "run 6 6a=b"},
 			{
 				method: "POST",
 				path:   "/a",

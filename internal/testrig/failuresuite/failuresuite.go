@@ -35,9 +35,6 @@ type Outcome struct {
 	// Text is that error's text, or the response.
 	Text string
 
-	// StoresRejections reports that the entry point commits a response with the status 422, as webhook.IdempotencyKey does.
-	StoresRejections bool
-
 	// HidesRefusals reports that the entry point replaces any error that wraps ErrRefused, as the gRPC interceptor does.
 	HidesRefusals bool
 }

@@ -401,9 +401,9 @@ var failures = map[string]failure{
 		fail:   func(_ *fixture, c Context) error { return c.NoContent(http.StatusServiceUnavailable) },
 		status: http.StatusServiceUnavailable,
 	},
-	"429": {
-		fail:   func(_ *fixture, c Context) error { return c.JSON(http.StatusTooManyRequests, "later") },
-		status: http.StatusTooManyRequests,
+	"425": {
+		fail:   func(_ *fixture, c Context) error { return c.JSON(http.StatusTooEarly, "later") },
+		status: http.StatusTooEarly,
 	},
 	"panic after a success": {
 		fail: func(_ *fixture, c Context) error {
@@ -521,15 +521,23 @@ func testRejectedGuess(f *fixture) {
 	everything := Guard{Options: []webhook.Option{webhook.CommitIf(func(int, http.Header, []byte) bool { return true })}}
 	respond := func(c Context) error { return c.JSON(http.StatusUnauthorized, "wrong PIN") }
 	returnError := func(Context) error { return errRejected }
+	abort := func(c Context) error { return c.Abort(http.StatusForbidden) }
+	respondAndFail := func(c Context) error { return errors.Join(respond(c), errRejected) }
+	onlySuccess := Guard{Options: []webhook.Option{webhook.CommitIf(func(status int, _ http.Header, _ []byte) bool { return status < 400 })}}
 	for name, test := range map[string]struct {
 		guard       Guard
 		reject      func(Context) error
 		wantStatus  int
 		wantCounted int64
 	}{
-		"default rule":          {guard: byKey, reject: respond, wantStatus: http.StatusUnauthorized},
-		"rule and a response":   {guard: everything, reject: respond, wantStatus: http.StatusUnauthorized, wantCounted: 1},
-		"rule and router error": {guard: everything, reject: returnError, wantStatus: http.StatusGone},
+		"default rule":                       {guard: byKey, reject: respond, wantStatus: http.StatusInternalServerError},
+		"router's denial":                    {guard: byKey, reject: abort, wantStatus: http.StatusInternalServerError},
+		"response and an error":              {guard: byKey, reject: respondAndFail, wantStatus: http.StatusInternalServerError},
+		"rule and router's denial":           {guard: everything, reject: abort, wantStatus: http.StatusInternalServerError},
+		"rule that rejects":                  {guard: onlySuccess, reject: respond, wantStatus: http.StatusUnauthorized},
+		"rule that rejects, router's denial": {guard: onlySuccess, reject: abort, wantStatus: http.StatusForbidden},
+		"rule and a response":                {guard: everything, reject: respond, wantStatus: http.StatusUnauthorized, wantCounted: 1},
+		"rule and router error":              {guard: everything, reject: returnError, wantStatus: http.StatusGone},
 	} {
 		f.run(name, func(f *fixture) {
 			f.start(f.failOnce(test.reject), test.guard)
@@ -537,6 +545,10 @@ func testRejectedGuess(f *fixture) {
 			f.expectCounts(1, test.wantCounted)
 		})
 	}
+	f.run("no write", func(f *fixture) {
+		f.start(abort, byKey)
+		f.expectStatus(f.send(request{}), http.StatusForbidden)
+	})
 }
 
 func testForm(f *fixture) {

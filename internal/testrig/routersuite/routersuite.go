@@ -103,6 +103,9 @@ type Context interface { //nolint:interfacebloat // It covers what handlers do w
 	NoContent(status int) error
 	File(path string) error
 
+	// Abort returns the router's own error for a status.
+	Abort(status int) error
+
 	// Stream responds with 200 and the content of r, and flushes if the router can.
 	Stream(r io.Reader) error
 
@@ -162,7 +165,7 @@ func Open(t *testing.T, config idempotency.Config, models ...any) *gorm.DB {
 	}
 	t.Cleanup(func() { _ = pool.Close() })
 	pool.SetMaxOpenConns(20) // All tests share the server's connections.
-	if err := db.Use(idempotency.New(config)); err != nil {
+	if err := db.Use(idempotency.New(testdb.Configure(config))); err != nil {
 		t.Fatal(err)
 	}
 	if err := db.AutoMigrate(models...); err != nil {
