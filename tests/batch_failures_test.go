@@ -193,7 +193,7 @@ func TestBatchDialsUnreachableServerOnce(t *testing.T) {
 		}
 		db, err := gorm.Open(dialect, &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true})
 		requireNoError(t, err)
-		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+		requireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
 		ctx, cancel := context.WithDeadline(t.Context(), connector.deadline)
 		defer cancel()
 		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", numberedEvents(store.MaxBatch+1), placeOrders)

@@ -191,7 +191,7 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 				}
 			}
 		}
-		plugin := idempotency.New(pluginConfig{})
+		plugin := idempotency.New(testdb.Configure(pluginConfig{}))
 		_, noHandler := idempotency.Do(db, "s", "e", nil, nil)
 		_, _, noValue := idempotency.DoValue[string](db, "s", "e", nil, nil)
 		for _, err := range []error{

@@ -209,7 +209,7 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 			dsn := testdb.Of(t).DSN(t)
 			openDB(t, dbOptions{dsn: dsn}) // Creates the tables.
 			db := openWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
-			plugins := []gorm.Plugin{w, idempotency.New(idempotency.Config{})}
+			plugins := []gorm.Plugin{w, idempotency.New(testdb.Configure(idempotency.Config{}))}
 			if !first {
 				slices.Reverse(plugins)
 			}

@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"gorm.io/gorm"
-	"gorm.io/gorm/clause"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
@@ -97,14 +96,16 @@ const (
 func TestRelianceOnGapLocksIsRefusedUntilALevelIsChosen(t *testing.T) {
 	t.Parallel()
 	programs := map[string][]string{
-		"last entry":         {lockLedger, insertEntry},
-		"part of the key":    {"SELECT * FROM ledger_entries WHERE wallet = 1 LOCK IN SHARE MODE"},
-		"key or other rows":  {"SELECT * FROM wallets WHERE id = 1 OR balance = 5 FOR UPDATE"},
-		"missing row":        {"SELECT * FROM wallets WHERE id = 7 FOR UPDATE", insertEntry},
-		"write, missing row": {insertEntry, "SELECT * FROM wallets WHERE id = 7 FOR UPDATE"},
-		"select in a write":  {"INSERT INTO ledger_entries SELECT 7, COUNT(*), 100 FROM wallets"},
-		"update, insert":     {"UPDATE ledger_entries SET balance = balance + 100 WHERE wallet = 7", insertEntry},
-		"delete, insert":     {"DELETE FROM ledger_entries WHERE wallet = 7", insertEntry},
+		"last entry":             {lockLedger, insertEntry},
+		"part of the key":        {"SELECT * FROM ledger_entries WHERE wallet = 1 LOCK IN SHARE MODE"},
+		"key or other rows":      {"SELECT * FROM wallets WHERE id = 1 OR balance = 5 FOR UPDATE"},
+		"missing row":            {"SELECT * FROM wallets WHERE id = 7 FOR UPDATE", insertEntry},
+		"write, missing row":     {insertEntry, "SELECT * FROM wallets WHERE id = 7 FOR UPDATE"},
+		"select in a write":      {"INSERT INTO ledger_entries SELECT 7, COUNT(*), 100 FROM wallets"},
+		"update, insert":         {"UPDATE ledger_entries SET balance = balance + 100 WHERE wallet = 7", insertEntry},
+		"count of a missing row": {"SELECT count(*) FROM wallets WHERE id = 7 FOR UPDATE", insertEntry},
+		"delete, upsert":         {"DELETE FROM ledger_entries WHERE wallet = 7", insertEntry + " ON DUPLICATE KEY UPDATE balance = balance"},
+		"delete, insert":         {"DELETE FROM ledger_entries WHERE wallet = 7", insertEntry},
 	}
 	testdb.Each(t, func(t *testing.T) {
 		dsn := repeatableReadDSN(t)
@@ -128,12 +129,38 @@ func TestRelianceOnGapLocksIsRefusedUntilALevelIsChosen(t *testing.T) {
 	}, testdb.MySQL)
 }
 
+// Two such handlers would both create the wallet, and the second upsert would replace the first credit.
+func TestSaveAfterAnUpdateThatFoundNoRowIsRefused(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, logs := openUnchosen(t, repeatableReadDSN(t))
+		requireIsolationRefusal(t, viaDo(db, "e", func(tx *gorm.DB) error {
+			if tx.Exec("UPDATE wallets SET balance = balance + 100 WHERE id = 7").RowsAffected == 1 {
+				return nil
+			}
+			return tx.Save(&wallet{ID: 7, Balance: 100}).Error
+		}), logs)
+	}, testdb.MySQL)
+}
+
+func TestForgetNeedsNoChosenLevel(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openUnchosen(t, repeatableReadDSN(t))
+		requireNoError(t, viaDo(db, "earlier", noopHandler))
+		requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error { return idempotency.Forget(tx.Statement.Context, tx, "s", "earlier") }))
+		assertNoKey(t, db, "s", "earlier")
+	}, testdb.RowLocks)
+}
+
 func TestCodeThatNeedsNoGapLockNeedsNoSetting(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, logs := openUnchosen(t, repeatableReadDSN(t))
 		in, err := inbox.New(db, inbox.Config{})
 		requireNoError(t, err)
+		mustExec(t, db, "CREATE TABLE cards (id integer PRIMARY KEY, number varchar(20) UNIQUE)")
+		mustExec(t, db, "INSERT INTO cards VALUES (1, '1')")
 		lockMissing := func(tx *gorm.DB) error { return tx.Clauses(forUpdate).Take(&wallet{}, 7).Error }
 		for name, handler := range map[string]func(*gorm.DB) error{
 			"lock by key": func(tx *gorm.DB) error {
@@ -147,12 +174,13 @@ func TestCodeThatNeedsNoGapLockNeedsNoSetting(t *testing.T) {
 				return idempotency.Respond(tx, http.StatusNotFound, nil)
 			},
 			"Save of a new row":     func(tx *gorm.DB) error { return tx.Save(&wallet{ID: 3}).Error },
-			"update by key, insert": inOrder("UPDATE wallets SET balance = 1 WHERE id = 1 AND balance = 0", "INSERT INTO wallets (id) VALUES (4)"),
-			"update, upsert": func(tx *gorm.DB) error {
-				update := inOrder("UPDATE wallets SET balance = 2 WHERE balance = 1")
-				return errors.Join(update(tx), tx.Clauses(clause.OnConflict{DoNothing: true}).Create(&wallet{ID: 5}).Error)
+			"update by key, insert": inOrder("UPDATE wallets SET balance = balance + 1 WHERE id = 2 AND balance >= 0", "INSERT INTO wallets (id) VALUES (4)"),
+			"delete by a composite key, insert": func(tx *gorm.DB) error {
+				entry := ledgerEntry{Wallet: 2, Number: 1}
+				return errors.Join(tx.Create(&entry).Error, tx.Delete(&entry).Error, tx.Create(&entry).Error)
 			},
-			"insert, update": inOrder(insertEntry, "UPDATE ledger_entries SET balance = 1 WHERE wallet = 7"),
+			"lock by a unique key": inOrder("SELECT * FROM cards WHERE number = '1' FOR UPDATE", "DELETE FROM cards"),
+			"insert, update":       inOrder(insertEntry, "UPDATE ledger_entries SET balance = 1 WHERE wallet = 7"),
 			"Lock": func(tx *gorm.DB) error {
 				defer idempotency.Lock(tx.Statement.Context, new(sync.Mutex))()
 				return creditWallet(tx, 1)
@@ -202,7 +230,7 @@ func TestLockAtRepeatableReadIsRefusedUntilALevelIsChosen(t *testing.T) {
 		for name, handler := range map[string]func(*gorm.DB) error{
 			"parent row":    inOrder("SELECT * FROM wallets WHERE id = 1 FOR UPDATE"),
 			"advisory lock": inOrder("SELECT pg_advisory_xact_lock(1)"),
-			"table":         inOrder("LOCK TABLE wallets"),
+			"table":         inOrder("SET LOCAL lock_timeout = 1000; LOCK TABLE wallets"),
 			"mutex": func(tx *gorm.DB) error {
 				defer idempotency.Lock(tx.Statement.Context, new(sync.Mutex))()
 				return creditWallet(tx, 1)

@@ -173,7 +173,7 @@ func TestSlowSweepFinishes(t *testing.T) {
 			pool, err := db.DB()
 			requireNoError(t, err)
 			defer pool.Close()
-			requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+			requireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
 			sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{BatchSize: 1, MaxBatches: math.MaxInt, Pause: day})
 			requireNoError(t, err)
 			requireSwept(t, sweeper, keys)

@@ -32,7 +32,7 @@ func TestAutoMigrateBeforeUse(t *testing.T) {
 					t.Errorf("got %v, want an error: %t", err, wantError)
 				}
 
-				requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+				requireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
 				requireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 				requireNoError(t, idempotency.CheckSchema(t.Context(), db))
 			})

@@ -39,7 +39,7 @@ func openTenant(t *testing.T, dsn string) *gorm.DB {
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
 	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithSchemaPerTenant()))
-	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
 	mustExec(t, db, "CREATE TABLE orders (id "+testdb.Of(t).SerialKey+", event text NOT NULL)")
 	return db
 }

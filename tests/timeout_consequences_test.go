@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net/http"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
 
@@ -53,6 +54,21 @@ func afterDeadline(ctx context.Context, db *gorm.DB, send func(*gorm.DB) error) 
 	return send(db.WithContext(ctx))
 }
 
+// readPastDeadline fails after GORM has finished the statement, as Scan can.
+func readPastDeadline(ctx context.Context, db *gorm.DB) error {
+	ctx, cancel := context.WithTimeout(ctx, 20*time.Millisecond)
+	defer cancel()
+	rows, err := db.WithContext(ctx).Raw("SELECT 1").Rows()
+	if err != nil {
+		return err
+	}
+	defer rows.Close()
+	for rows.Err() == nil {
+		time.Sleep(time.Millisecond)
+	}
+	return rows.Err()
+}
+
 func TestFinalErrorAfterATimeoutOutsideTheTransactionIsRetried(t *testing.T) {
 	t.Parallel()
 	scanRow := func(db *gorm.DB) error { return db.Raw("SELECT 1").Row().Scan(new(int)) }
@@ -67,6 +83,7 @@ func TestFinalErrorAfterATimeoutOutsideTheTransactionIsRetried(t *testing.T) {
 		"deadline":           {fail: func(ctx context.Context, db *gorm.DB) error { return afterDeadline(ctx, db, findOrder) }, wantRetried: true},
 		"deadline of Row":    {fail: func(ctx context.Context, db *gorm.DB) error { return afterDeadline(ctx, db, scanRow) }, wantRetried: true},
 		"deadline of Lookup": {fail: func(ctx context.Context, db *gorm.DB) error { return afterDeadline(ctx, db, lookUp) }, wantRetried: true},
+		"deadline of Rows":   {fail: readPastDeadline, wantRetried: true},
 		"not found":          {fail: func(ctx context.Context, db *gorm.DB) error { return findOrder(db.WithContext(ctx)) }},
 		"successful retry": {fail: func(ctx context.Context, db *gorm.DB) error {
 			return errors.Join(afterDeadline(ctx, db, findOrder), findOrder(db.WithContext(ctx)))

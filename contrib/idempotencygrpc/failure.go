@@ -53,10 +53,14 @@ func (c *call) fail(ctx context.Context, err error) error {
 	return status.Error(code, message)
 }
 
-// overrulingError returns the sentinel in err that takes precedence over the handler's error, or nil. After a timeout or
+// overrulingError returns the error in err that takes precedence over the handler's error, or nil. After a timeout or
 // a rejected statement the handler's error is only a consequence, and after an unknown outcome it would wrongly imply a
 // rollback.
 func overrulingError(err error) error {
+	var config *idempotency.ConfigError
+	if errors.As(err, &config) && config.Field == "Config.Isolation" {
+		return config
+	}
 	for _, sentinel := range []error{idempotency.ErrOutcomeUnknown, idempotency.ErrHandlerTimeout, idempotency.ErrRefused, errClientLeft} {
 		if errors.Is(err, sentinel) {
 			return sentinel

@@ -318,3 +318,15 @@ func TestDenialThatWouldDiscardAWriteIsRefused(t *testing.T) {
 		}
 	})
 }
+
+func TestIsolationRefusalReplacesTheHandlersStatus(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShopOn(t, testdb.Of(t).Dialector(testdb.Of(t).DSN(t)+"&default_transaction_isolation=repeatable%20read"), idempotency.Config{})
+		requireInternal(t, s.serve(func(ctx context.Context, _ any) (any, error) {
+			s.db.WithContext(ctx).Exec("SELECT 1 FROM orders FOR UPDATE")
+			return nil, status.Error(codes.NotFound, "no order")
+		}).create("k").err)
+		s.requireLogged("Config.Isolation must be set")
+	}, testdb.PostgreSQL)
+}

@@ -1,7 +1,7 @@
 // Package overrule keeps the consequence of a temporary failure from ending an event's retries. Code that takes every error for
 // "not found" returns ErrSkip or Permanent after a timeout too.
 //
-// The package may import GORM, the stores' interfaces and package sqltext.
+// The package may import GORM, and the packages store, backends and sqltext.
 package overrule
 
 import (

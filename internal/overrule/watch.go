@@ -18,7 +18,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
 )
 
-// watch has the temporary failures of one call of Watch that have not been retried successfully.
+// watch has the failed statements of one call of Watch that have not been retried successfully.
 type watch struct {
 	started time.Time
 
@@ -30,6 +30,8 @@ type failure struct {
 	query    string
 	identity []any
 	err      error
+	// rows is set instead of err if the application reads the result itself, so that the statement may still fail.
+	rows *sql.Rows
 }
 
 type watchKey struct{}
@@ -47,7 +49,7 @@ func Watch(ctx context.Context, fn func(context.Context) error) error {
 	if !IsFinal(err) {
 		return err
 	}
-	if cause := cmp.Or(ctx.Err(), w.firstError()); cause != nil {
+	if cause := cmp.Or(ctx.Err(), w.temporaryError()); cause != nil {
 		return Because(cause, err)
 	}
 	return err
@@ -65,20 +67,23 @@ func RecordStatement(db *gorm.DB) {
 	if row, isRow := db.Statement.Dest.(*sql.Row); isRow && err == nil {
 		err = row.Err()
 	}
-	switch {
-	case err == nil, errors.Is(err, gorm.ErrRecordNotFound):
-		w.forgetRetried(query, db.Statement.Vars)
-	case errors.Is(ctx.Err(), context.DeadlineExceeded):
-		w.add(query, db.Statement.Vars, ctx.Err())
-	case isTemporary(err) && !sqltext.IsLockProbe(query):
-		w.add(query, db.Statement.Vars, err)
+	if err != nil && !errors.Is(err, gorm.ErrRecordNotFound) {
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+			err = ctx.Err()
+		}
+		w.add(failure{query: query, err: err}, db.Statement.Vars)
+		return
+	}
+	w.forgetRetried(query, db.Statement.Vars)
+	if rows, isRows := db.Statement.Dest.(*sql.Rows); isRows {
+		w.add(failure{query: query, rows: rows}, db.Statement.Vars)
 	}
 }
 
 // RecordFailedCall must be called if a call of the library with ctx has failed.
 func RecordFailedCall(ctx context.Context) {
 	if w := watchOf(ctx); w != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		w.add("", nil, ctx.Err())
+		w.add(failure{err: ctx.Err()}, nil)
 	}
 }
 
@@ -93,13 +98,13 @@ func watchOf(ctx context.Context) *watch {
 
 // isTemporary tries each dialect, because the statement may be for another database than the event's.
 func isTemporary(err error) bool {
-	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool {
+	return errors.Is(err, context.DeadlineExceeded) || slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool {
 		return dialect.IsTransient(err) || dialect.IsInterrupted(err) || dialect.IsUnavailable(err)
 	})
 }
 
-func (w *watch) add(query string, args []any, err error) {
-	failed := failure{query: query, identity: Identity(query, args, w.started), err: err}
+func (w *watch) add(failed failure, args []any) {
+	failed.identity = Identity(failed.query, args, w.started)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.failures = append(w.failures, failed)
@@ -113,11 +118,17 @@ func (w *watch) forgetRetried(query string, args []any) {
 	})
 }
 
-func (w *watch) firstError() error {
+func (w *watch) temporaryError() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if len(w.failures) == 0 {
-		return nil
+	for _, failed := range w.failures {
+		err := failed.err
+		if failed.rows != nil {
+			err = failed.rows.Err()
+		}
+		if isTemporary(err) && !sqltext.IsLockProbe(failed.query) {
+			return err
+		}
 	}
-	return w.failures[0].err
+	return nil
 }

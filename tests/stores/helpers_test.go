@@ -18,6 +18,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	_ "github.com/gorm-idempotency/idempotency/internal/testrig/testpg" // It removes the caller's PG* variables.
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -74,7 +75,7 @@ func (b backend) connect(t testing.TB, dsn string, config idempotency.Config) *g
 	pool, err := db.DB()
 	requireNoError(t, err)
 	t.Cleanup(func() { pool.Close() })
-	requireNoError(t, db.Use(idempotency.New(config)))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(config))))
 	return db
 }
 

@@ -18,6 +18,7 @@ import (
 	"gorm.io/gorm/schema"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // setting is one field of the structs with which an application configures GORM and its drivers.
@@ -95,7 +96,7 @@ var gormConfigSettings = []setting{
 		}}
 	})},
 	{field: "Plugins", value: valueOf(func(*appSettings) any {
-		return map[string]gorm.Plugin{"keys": idempotency.New(idempotency.Config{})}
+		return map[string]gorm.Plugin{"keys": idempotency.New(testdb.Configure(idempotency.Config{}))}
 	})},
 	{field: "ConnPool", omitted: "every dialector replaces it: see their field Conn"},
 	{field: "Dialector", omitted: "gorm.Open replaces it with its first argument"},

@@ -24,6 +24,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/doctor"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -166,7 +167,7 @@ func (a *appSettings) check(b backend, s setting) {
 		observer: b.connect(t, a.dsn, idempotency.Config{}),
 	}
 	if len(db.Plugins) == 0 {
-		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+		requireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
 	}
 	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox()))
 

@@ -32,13 +32,10 @@ func IsUpdateOrDelete(query string) bool {
 	return l.next().is("UPDATE", "DELETE")
 }
 
-// IsPlainInsert reports whether query is an INSERT that does not provide for a duplicate key.
-func IsPlainInsert(query string) bool {
+// IsInsert reports whether query begins with INSERT or REPLACE.
+func IsInsert(query string) bool {
 	l := MySQL.lexer(query)
-	if !l.next().is("INSERT") || l.accept("IGNORE") {
-		return false
-	}
-	return l.find("UPDATE").endsStatement() // This is the UPDATE of ON DUPLICATE KEY UPDATE.
+	return l.next().is("INSERT", "REPLACE")
 }
 
 // Search is the WHERE clause of a statement on one table.
@@ -51,19 +48,21 @@ type Search struct {
 }
 
 // ParseSearch returns the search of a SELECT, UPDATE or DELETE. ok is false unless query is one such statement, with a WHERE
-// clause, and without a join or a subquery.
+// clause, and without a join or a subquery. A SELECT must call no function, because an aggregate hides that it has found no row.
 func ParseSearch(query string) (search Search, ok bool) {
 	l := MySQL.lexer(query)
 	verb := l.next()
 	if !verb.is("SELECT", "UPDATE", "DELETE") || l.hasOtherQuery() {
 		return Search{}, false
 	}
-	if !verb.is("UPDATE") {
-		l.findOutsideParens("FROM")
+	if verb.is("UPDATE") {
+		l.skipModifiers(verb)
+	} else if !l.find("FROM", "(").is("FROM") {
+		return Search{}, false
 	}
 	search.Table = l.tableReference()
 	if verb.is("UPDATE") && l.accept("SET") {
-		l.findOutsideParens("WHERE")
+		l.find("WHERE")
 	} else {
 		l.next()
 	}
@@ -85,12 +84,6 @@ func (l *lexer) hasOtherQuery() bool {
 	return ahead.last.is("SELECT") || ahead.next().kind != tokenEOF || ahead.malformed
 }
 
-// findOutsideParens consumes the statement up to a keyword that is in no parentheses, or to its end.
-func (l *lexer) findOutsideParens(keyword string) {
-	for !l.find(keyword).endsStatement() && l.depth > 0 {
-	}
-}
-
 // tableReference reads a table's name and its optional alias, and returns the name.
 func (l *lexer) tableReference() string {
 	if !l.next().isName() {
@@ -110,33 +103,64 @@ func (l *lexer) tableReference() string {
 
 // fixedColumns returns the columns that a condition requires to equal one value.
 func fixedColumns(condition []token) (columns []string) {
-	for _, term := range splitAtAnd(condition) {
+	// These operators bind less tightly than AND, or use the same word.
+	if len(split(condition, "OR", "XOR", "|", "BETWEEN", "CASE")) > 1 {
+		return nil
+	}
+	for _, term := range split(condition, "AND") {
 		if inner, isWrapped := withoutParens(term); isWrapped {
 			columns = append(columns, fixedColumns(inner)...)
-		} else if column, isEquality := equalityOf(term); isEquality {
-			columns = append(columns, column)
+		} else {
+			columns = append(columns, equalColumns(term)...)
 		}
 	}
 	return columns
 }
 
-// splitAtAnd returns the terms of a condition that must all be true. It returns none if the condition has an operator that
-// binds less tightly than AND, or that uses the same word.
-func splitAtAnd(condition []token) (terms [][]token) {
+// equalColumns returns the columns of a term such as "wallets.id = ?" or "(a, b) IN ((?, ?))", and none for any other term.
+func equalColumns(term []token) (columns []string) {
+	sides := split(term, "=", "IN")
+	if len(sides) != 2 {
+		return nil
+	}
+	names := listItems(sides[0])
+	values := listItems(sides[1])
+	isComputed := func(value []token) bool { return len(value) != 1 || value[0].kind != tokenOther }
+	if len(names) != len(values) || slices.ContainsFunc(values, isComputed) {
+		return nil
+	}
+	for _, name := range names {
+		for len(name) > 2 && name[0].isName() && name[1].text == "." {
+			name = name[2:]
+		}
+		if len(name) != 1 || !name[0].isName() {
+			return nil
+		}
+		columns = append(columns, name[0].unquoted())
+	}
+	return columns
+}
+
+// listItems returns the items of a list in any number of parentheses.
+func listItems(list []token) [][]token {
+	if inner, isWrapped := withoutParens(list); isWrapped {
+		return listItems(inner)
+	}
+	return split(list, ",")
+}
+
+// split divides tokens at the separators that are in no parentheses.
+func split(tokens []token, separators ...string) (parts [][]token) {
 	start := 0
 	depth := 0
-	for i, t := range condition {
+	for i, t := range tokens {
 		depth += t.depthChange()
-		switch {
-		case depth > 0:
-		case t.is("OR", "XOR", "|", "BETWEEN", "CASE"):
-			return nil
-		case t.is("AND"):
-			terms = append(terms, condition[start:i])
+		if depth == 0 && t.is(separators...) {
+			parts = append(parts, tokens[start:i])
 			start = i + 1
 		}
 	}
-	return append(terms, condition[start:])
+	return append(parts, tokens[start:])
 }
 
 // withoutParens returns the content of a term that is in one pair of parentheses.
@@ -150,17 +174,6 @@ func withoutParens(term []token) (inner []token, isWrapped bool) {
 		return nil, false
 	}
 	return term[1:closing], true
-}
-
-// equalityOf returns the column of a term such as "wallets.id = ?".
-func equalityOf(term []token) (column string, ok bool) {
-	for len(term) > 2 && term[0].isName() && term[1].text == "." {
-		term = term[2:]
-	}
-	if len(term) != 3 || !term[0].isName() || term[1].text != "=" || term[2].kind != tokenOther {
-		return "", false
-	}
-	return term[0].unquoted(), true
 }
 
 func (t token) isName() bool { return t.kind == tokenWord || t.kind == tokenQuotedIdent }

@@ -20,10 +20,18 @@ func IsLockingRead(query string) bool {
 // TakesLock reports whether a statement of PostgreSQL locks rows, a table or an advisory lock, other than by writing.
 func TakesLock(query string) bool {
 	l := lexer{text: query}
-	if l.next().is("LOCK") || IsLockingRead(query) {
-		return true
+	for previous := range l.statements() {
+		if previous.is("LOCK") {
+			return true
+		}
+		for t := l.next(); !t.endsStatement(); t = l.next() {
+			if startsLockingClause(previous, t) || t.is(advisoryLockFunctions...) {
+				return true
+			}
+			previous = t
+		}
 	}
-	return mentionsLock(query) && !l.find(advisoryLockFunctions...).endsStatement()
+	return false
 }
 
 var advisoryLockFunctions = append([]string{
