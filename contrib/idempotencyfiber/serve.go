@@ -78,7 +78,7 @@ func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request, clien
 		return err
 	}
 	if err != nil {
-		webhook.Rollback(w, statusOf(err))
+		webhook.Rollback(w, statusOf(c, err))
 		return cmp.Or(overrule(w, err), err)
 	}
 	if dropped(c) {
@@ -87,7 +87,7 @@ func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request, clien
 	}
 	if err := record(c, w, client); err != nil {
 		setResponseHeader(c, outerHeader) // They describe a body that could not be read or stored.
-		webhook.Rollback(w, statusOf(err))
+		webhook.Rollback(w, statusOf(c, err))
 		return err
 	}
 	succeeded = true
@@ -148,11 +148,14 @@ func overrule(w http.ResponseWriter, err error) error {
 	return reviewer.Overrule(err)
 }
 
-// statusOf returns the status with which Fiber's default error handler responds to err.
-func statusOf(err error) int {
+// statusOf returns the status with which an error handler is likely to respond to err. It may keep one that the handler has set.
+func statusOf(c fiber.Ctx, err error) int {
 	var fiberErr *fiber.Error
 	if errors.As(err, &fiberErr) && fiberErr != nil {
 		return fiberErr.Code
+	}
+	if status := c.Response().StatusCode(); status >= http.StatusBadRequest {
+		return status
 	}
 	return http.StatusInternalServerError
 }
