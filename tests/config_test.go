@@ -89,7 +89,7 @@ func TestKeysAreScopedToDatabaseNotPlugin(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		retentions := sourceConfigs{"s": {Digest: idempotency.JSONDigest()}}
-		plugin := idempotency.New(pluginConfig{Sources: retentions})
+		plugin := idempotency.New(testdb.Configure(pluginConfig{Sources: retentions}))
 		retentions["s"] = idempotency.SourceConfig{}
 		openShared := func() *gorm.DB {
 			db, err := gorm.Open(testdb.Of(t).Dialector(testdb.Of(t).DSN(t)), &gorm.Config{
@@ -191,7 +191,7 @@ func TestUnusableHandlesAreRejectedBeforeAnySQL(t *testing.T) {
 				}
 			}
 		}
-		plugin := idempotency.New(testdb.Configure(pluginConfig{}))
+		plugin := idempotency.New(pluginConfig{})
 		_, noHandler := idempotency.Do(db, "s", "e", nil, nil)
 		_, _, noValue := idempotency.DoValue[string](db, "s", "e", nil, nil)
 		for _, err := range []error{
