@@ -99,7 +99,7 @@ func TestMockHandlerUsesOuterHandleAfterError(t *testing.T) {
 		db, mock := gormtest.NewMockWith(t, d.dialector)
 		done := sqlmock.NewResult(0, 0)
 		won := gormtest.Expect(mock).Claim("shop", "e").Won()
-		mock.ExpectExec(mockWrite).WillReturnError(d.violation)
+		mock.ExpectExec(mockWrite).WillReturnError(gorm.ErrDuplicatedKey)
 		switch db.Name() {
 		case "mysql":
 			mock.ExpectExec("SAVEPOINT idempotency_alive").WillReturnResult(done)
@@ -111,7 +111,7 @@ func TestMockHandlerUsesOuterHandleAfterError(t *testing.T) {
 		d.expectOrder(mock, "e")
 		won.Commits()
 		_, err := idempotency.Do(db, "shop", "e", nil, func(tx *gorm.DB) error {
-			assertError(t, emptyCarts(tx), d.violation, "")
+			assertError(t, emptyCarts(tx), gorm.ErrDuplicatedKey, "")
 			return createOrder("e")(db)
 		})
 		requireNoError(t, err)
