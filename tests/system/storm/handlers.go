@@ -134,8 +134,8 @@ var handlerFaults = map[string]step{
 
 func killSelf() error { return syscall.Kill(syscall.Getpid(), syscall.SIGKILL) }
 
-// failingInsert fails after its first row.
-const failingInsert = `INSERT INTO payments (event) VALUES ('x'), (NULL)`
+// failingInsert violates a constraint after its first row, which a handler may ignore.
+const failingInsert = `INSERT INTO payments (event) VALUES ('x'), ('')`
 
 // interrupted returns a step whose context times out during a slow statement.
 func interrupted(sql string) step {

@@ -48,7 +48,7 @@ var onMySQL = &database{
 		"statement timeout":   interrupted(`DO SLEEP(0.1)`),
 		"DDL in handler":      ignoreErrors(`DROP TABLE IF EXISTS nothing`), // This would commit implicitly.
 		// This provokes a deadlock.
-		"all accounts read": ignoreErrors(`SELECT total FROM accounts ORDER BY id DESC FOR UPDATE`),
+		"all accounts locked": ignoreErrors(`UPDATE accounts SET total = total ORDER BY id DESC`),
 	}),
 	faults: merge(faults, map[string]fault{
 		"sessions terminated":  killSome("CONNECTION"),
@@ -70,7 +70,7 @@ var onMySQL = &database{
 // mysqlTables record the connection ID instead of a transaction ID.
 const mysqlTables = `
 CREATE TABLE orders (id serial, event varchar(64), body varchar(64), token varchar(64), tx bigint);
-CREATE TABLE payments (event varchar(64) NOT NULL, tx bigint);
+CREATE TABLE payments (event varchar(64) NOT NULL CHECK (event <> ''), tx bigint);
 CREATE TABLE shipments (event varchar(64), tx bigint);
 CREATE TABLE updates (id serial, event varchar(64), entity varchar(64), version int);
 CREATE TABLE claims (event varchar(64), claimed_at double, at double, tx bigint);

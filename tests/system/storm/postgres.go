@@ -66,7 +66,7 @@ var onPostgres = &database{
 
 const postgresTables = `
 CREATE TABLE orders (id bigserial, event text, body text, token text, tx bigint DEFAULT txid_current());
-CREATE TABLE payments (event text NOT NULL, tx bigint DEFAULT txid_current());
+CREATE TABLE payments (event text NOT NULL CHECK (event <> ''), tx bigint DEFAULT txid_current());
 CREATE TABLE shipments (event text, tx bigint DEFAULT txid_current());
 CREATE TABLE updates (id bigserial, event varchar(64), entity varchar(64), version int);
 CREATE TABLE claims (event text, claimed_at float8, at float8 DEFAULT extract(epoch FROM clock_timestamp()), tx bigint DEFAULT txid_current());

@@ -60,7 +60,7 @@ var onSQLite = &database{
 // exactly one row in each table.
 const sqliteTables = `
 CREATE TABLE orders (id integer PRIMARY KEY, event text, body text, token text, tx int);
-CREATE TABLE payments (event text NOT NULL, tx int);
+CREATE TABLE payments (event text NOT NULL CHECK (event <> ''), tx int);
 CREATE TABLE shipments (event text, tx int);
 CREATE TABLE updates (id integer PRIMARY KEY, event varchar(64), entity varchar(64), version int);
 CREATE TABLE claims (event text, claimed_at real, at real, tx int);
