@@ -39,7 +39,11 @@ func (t *Transaction) ConnectionLevel(ctx context.Context) (sql.IsolationLevel, 
 		}
 	}
 	level, err := t.queryLevel(ctx)
+	if t.Dialect.IsTxAborted(err) {
+		return sql.LevelReadCommitted, nil // The level does not matter, because the caller's statement fails in the same way.
+	}
 	if err != nil {
+		t.recoverFromCheck(err)
 		return sql.LevelDefault, err
 	}
 	if poolIsUniform {
@@ -88,19 +92,19 @@ func (s *Subtx) checkIsolation(ctx context.Context, requested sql.IsolationLevel
 
 // treatsReadAsLock reports whether a plain read of sub counts as a lock. Outside a handler, the isolation level would
 // keep sub's transaction from overwriting a concurrent change to the rows that it has read.
-func (t *Transaction) treatsReadAsLock(ctx context.Context, sub *Subtx) bool {
+func (t *Transaction) treatsReadAsLock(ctx context.Context, sub *Subtx) (bool, error) {
 	tx := sub.logicalTx()
 	mayWrite := t.isOpen(tx) && !tx.readOnly
 	alwaysSerializable := t.Dialect.IsolationQuery() == ""
 	begunByCaller := t.root.Owner == nil
 	switch {
 	case !mayWrite:
-		return false
+		return false, nil
 	case alwaysSerializable:
-		return true
+		return true, nil
 	case begunByCaller:
-		return false
+		return false, nil
 	}
 	level, err := t.level(ctx)
-	return err != nil || level >= sql.LevelRepeatableRead // The statement itself reports a broken transaction.
+	return level >= sql.LevelRepeatableRead, err
 }

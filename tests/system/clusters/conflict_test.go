@@ -23,6 +23,12 @@ func createOrder(event, author string) func(*gorm.DB) error {
 // afterConflict lists what a handler may do after a conflict with another node has rolled back its transaction. write
 // performs one of the handler's writes.
 var afterConflict = map[string]func(db, tx *gorm.DB, write func(*gorm.DB) error) error{
+	"retries a lock": func(_, tx *gorm.DB, write func(*gorm.DB) error) error { // The library's own query gets the error.
+		for range 2 {
+			_ = drain(tx, "SELECT id FROM counters WHERE id = 1 FOR UPDATE")
+		}
+		return write(tx)
+	},
 	"returns":           func(_, _ *gorm.DB, _ func(*gorm.DB) error) error { return nil },
 	"returns the error": func(_, tx *gorm.DB, write func(*gorm.DB) error) error { return write(tx) },
 	"replaces the error": func(_, tx *gorm.DB, write func(*gorm.DB) error) error {
