@@ -41,7 +41,7 @@ func checkPIN(db *gorm.DB, reject gin.HandlerFunc) gin.HandlerFunc {
 		isAccepted := false
 		err := db.WithContext(c.Request.Context()).Transaction(func(tx *gorm.DB) error {
 			var found account
-			if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&found).Error; err != nil {
+			if err := tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&found, 1).Error; err != nil {
 				return err
 			}
 			isAccepted = found.Failures < maxWrongPINs && request.PIN == rightPIN
