@@ -56,13 +56,13 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 		}
 		wg.Wait()
 		const duplicate = "INSERT INTO orders (id, event) VALUES (9999, ''), (9999, '')"
-		requireFailure(t, db.Exec(duplicate).Error, nil, "")
+		requireFailure(t, db.Exec(duplicate).Error, nil)
 		if !abortsOnError {
-			requireFailure(t, tx.Exec(duplicate).Error, nil, "")
+			requireFailure(t, tx.Exec(duplicate).Error, nil)
 		}
 		for _, handle := range []*gorm.DB{db, tx} {
-			requireFailure(t, handle.Transaction(failing), errHandler, "")
-			requireFailure(t, deliver(handle, "inner", failing), errHandler, "")
+			requireFailure(t, handle.Transaction(failing), errHandler)
+			requireFailure(t, deliver(handle, "inner", failing), errHandler)
 		}
 		rows, err := db.Model(&order{}).Limit(2).Rows()
 		requireSuccess(t, err)
@@ -78,7 +78,7 @@ func ExistingCodeJoinsTheHandler(t *testing.T, db *gorm.DB) {
 			db.Transaction(write, &sql.TxOptions{Isolation: sql.LevelReadCommitted}),
 			idempotency.AfterCommit(tx, func(context.Context) { committed++ }))
 	}
-	requireFailure(t, deliver(db, "e", func(tx *gorm.DB) error { requireSuccess(t, handler(tx)); return errHandler }), errHandler, "")
+	requireFailure(t, deliver(db, "e", func(tx *gorm.DB) error { requireSuccess(t, handler(tx)); return errHandler }), errHandler)
 	requireRows(t, db, 0, 0)
 	requireSuccess(t, deliver(db, "e", handler))
 	requireRows(t, db, 2, writers+6)
@@ -108,7 +108,7 @@ func MisbehavingHandlerLeavesNothing(t *testing.T, db *gorm.DB) {
 	} {
 		for way, call := range calls {
 			t.Run(name+", "+way, func(t *testing.T) {
-				requireFailure(t, call(db, "e", func(tx *gorm.DB) error { requireSuccess(t, placeOrder("e")(tx)); return misbehave(tx) }), nil, "")
+				requireFailure(t, call(db, "e", func(tx *gorm.DB) error { requireSuccess(t, placeOrder("e")(tx)); return misbehave(tx) }), nil)
 				requireRows(t, db, 0, 0)
 			})
 		}
@@ -120,8 +120,8 @@ func HandleOfAnEndedHandlerDoesNothing(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	var saved *gorm.DB
 	requireSuccess(t, deliver(db, "e", func(tx *gorm.DB) error { saved = tx; return nil }))
-	requireFailure(t, placeOrder("e")(saved), sql.ErrTxDone, "")
-	requireFailure(t, idempotency.Respond(saved, 200, nil), idempotency.ErrNoScope, "")
+	requireFailure(t, placeOrder("e")(saved), sql.ErrTxDone)
+	requireFailure(t, idempotency.Respond(saved, 200, nil), idempotency.ErrNoScope)
 	requireRows(t, db, 1, 0)
 }
 
@@ -135,7 +135,7 @@ func EndOfTheContextEndsTheTransaction(t *testing.T, db *gorm.DB) {
 		_, err := idempotency.DoBatch(db.WithContext(idempotency.WithoutScope(t.Context())), "shop", []idempotency.Event{{ID: "e"}}, placeOrders,
 			idempotency.WithWait(time.Minute))
 		return err
-	}), context.Canceled, "")
+	}), context.Canceled)
 	requireRows(t, db, 1, 1)
 }
 
@@ -143,7 +143,7 @@ func EndOfTheContextEndsTheTransaction(t *testing.T, db *gorm.DB) {
 func ReplayAndWithBefore(t *testing.T, db *gorm.DB) {
 	t.Helper()
 	_, err := idempotency.Replay(db, "shop", "e", nil)
-	requireFailure(t, err, idempotency.ErrKeyNotFound, "")
+	requireFailure(t, err, idempotency.ErrKeyNotFound)
 	charges := 0
 	for range 2 {
 		value, result, err := idempotency.DoValue(db, "shop", "e", nil, func(tx *gorm.DB) (int, error) { return charges, placeOrder("e")(tx) },
@@ -250,12 +250,12 @@ func requireSuccess(t *testing.T, err error) {
 	}
 }
 
-// requireFailure requires an error that contains text, and that matches want unless want is nil.
-func requireFailure(t *testing.T, err, want error, text string) {
+// requireFailure requires an error, which must match want unless want is nil.
+func requireFailure(t *testing.T, err, want error) {
 	t.Helper()
 	matches := want == nil || errors.Is(err, want)
-	if err == nil || !matches || !strings.Contains(err.Error(), text) {
-		t.Errorf("got %v; want %v, containing %q", err, want, text)
+	if err == nil || !matches {
+		t.Errorf("got %v, want %v", err, want)
 	}
 }
 
