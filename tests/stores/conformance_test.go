@@ -8,6 +8,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/conformance"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 func TestConformance(t *testing.T) {
@@ -40,6 +41,7 @@ func TestConformance(t *testing.T) {
 						requireNoError(t, db.Exec("PRAGMA foreign_keys = on").Error)
 					}
 				}
+				cell.Config.Isolation = testdb.Configure(cell.Config).Isolation
 				conformance.Run(t, cell)
 			})
 		}

@@ -19,7 +19,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -144,7 +143,7 @@ func (c Cell) open(t testing.TB, dsn string, config idempotency.Config) *gorm.DB
 	if c.Before != nil {
 		c.Before(t, db, dsn)
 	}
-	requireNil(t, db.Use(idempotency.New(testdb.Configure(config))))
+	requireNil(t, db.Use(idempotency.New(config)))
 	if c.After != nil {
 		c.After(t, db, dsn)
 	}
