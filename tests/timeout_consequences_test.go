@@ -63,7 +63,7 @@ func readPastDeadline(ctx context.Context, db *gorm.DB) error {
 		return err
 	}
 	defer rows.Close()
-	for rows.Err() == nil {
+	for rows.Err() == nil { // database/sql closes the rows after the deadline, and has no signal for that.
 		time.Sleep(time.Millisecond)
 	}
 	return rows.Err()

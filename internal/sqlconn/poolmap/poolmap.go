@@ -39,9 +39,6 @@ func (m *Map[V]) Swap(pool any, value V) (replaced bool) {
 	return false
 }
 
-// Delete removes the value of a pool.
-func (m *Map[V]) Delete(pool any) { m.values.Delete(keyOf(pool)) }
-
 // weakKey identifies a pool that is a pointer. It includes the type, because a struct and its first field have the same
 // address.
 type weakKey struct {

@@ -27,10 +27,6 @@ func TestEachPoolHasItsOwnValue(t *testing.T) {
 		if got, found := m.Load(pool); !found || got != want {
 			t.Errorf("got %d, %t; want %d", got, found, want)
 		}
-		m.Delete(pool)
-		if _, found := m.Load(pool); found {
-			t.Errorf("pool %d has a value after Delete", want)
-		}
 	}
 }
 
