@@ -9,6 +9,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/placeholder"
 	"github.com/gorm-idempotency/idempotency/internal/snapshot"
 )
 
@@ -18,7 +19,7 @@ type delivery struct {
 	id     string
 
 	// earlierID is the ID under which an earlier version of the application may have stored the event. It is ignored if
-	// it is empty or equal to id.
+	// it is empty, a placeholder or equal to id.
 	earlierID string
 
 	// earlierIDShared is true if events with different payloads can have the same earlierID.
@@ -88,7 +89,7 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 
 // hasEarlierID reports whether the event may have a key under another ID.
 func (d delivery) hasEarlierID() bool {
-	couldBeStored := d.earlierID != "" && len(d.earlierID) <= maxIDBytes
+	couldBeStored := !placeholder.Is(d.earlierID) && len(d.earlierID) <= maxIDBytes
 	return couldBeStored && d.earlierID != d.id
 }
 

@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"hash"
 	"net/http"
 	"net/url"
 	"slices"
@@ -19,10 +20,19 @@ import (
 // may match. HMAC panics if there is no secret, or if one is empty or has surrounding white space.
 func HMAC(name, prefix string, encode func([]byte) string, secrets ...string) func(http.Header, []byte) error {
 	requireSecrets("HMAC", secrets)
-	return hmacVerifier{headerName: name, prefix: prefix, encode: encode, secrets: secrets}.verify
+	return HMACWithHash(sha256.New, name, prefix, encode, secrets...)
 }
 
-// hmacVerifier verifies a header that holds one HMAC-SHA256 signature.
+// HMACWithHash is [HMAC] with another hash function, such as sha512.New.
+func HMACWithHash(algorithm func() hash.Hash, name, prefix string, encode func([]byte) string, secrets ...string) func(http.Header, []byte) error {
+	requireSecrets("HMACWithHash", secrets)
+	return hmacVerifier{headerName: name, prefix: prefix, algorithm: algorithm, encode: encode, secrets: secrets}.verify
+}
+
+// verifyFunc has the signature of Sender.Verify.
+type verifyFunc = func(header http.Header, body []byte) error
+
+// hmacVerifier verifies a header that holds one HMAC signature.
 type hmacVerifier struct {
 	headerName string
 
@@ -32,14 +42,15 @@ type hmacVerifier struct {
 	// signedURL precedes the body in the signed data. It is empty if the provider signs only the body.
 	signedURL string
 
-	encode  func([]byte) string
-	secrets []string
+	algorithm func() hash.Hash
+	encode    func([]byte) string
+	secrets   []string
 }
 
 func (v hmacVerifier) verify(header http.Header, body []byte) error {
 	got := header.Get(v.headerName)
 	for _, secret := range v.secrets {
-		want := v.prefix + v.encode(hmacSHA256(secret, v.signedURL, body))
+		want := v.prefix + v.encode(hmacSum(v.algorithm, secret, v.signedURL, body))
 		if hmac.Equal([]byte(got), []byte(want)) {
 			return nil
 		}
@@ -90,7 +101,7 @@ func (s timestampedSignature) verify(body []byte, secrets []string) error {
 		return fmt.Errorf("the signature's timestamp is %v in the future: check the server's clock", age.Abs().Round(time.Second))
 	}
 	for _, secret := range secrets {
-		want := s.scheme + hex.EncodeToString(hmacSHA256(secret, s.signedPrefix, body))
+		want := s.scheme + hex.EncodeToString(hmacSum(sha256.New, secret, s.signedPrefix, body))
 		if containsConstantTime(s.candidates, want) {
 			return nil
 		}
@@ -115,12 +126,12 @@ func containsConstantTime(values []string, target string) bool {
 	return slices.ContainsFunc(values, func(value string) bool { return hmac.Equal([]byte(value), []byte(target)) })
 }
 
-// hmacSHA256 signs prefix followed by body.
-func hmacSHA256(secret, prefix string, body []byte) []byte {
-	hash := hmac.New(sha256.New, []byte(secret))
-	hash.Write([]byte(prefix))
-	hash.Write(body)
-	return hash.Sum(nil)
+// hmacSum signs prefix followed by body.
+func hmacSum(algorithm func() hash.Hash, secret, prefix string, body []byte) []byte {
+	mac := hmac.New(algorithm, []byte(secret))
+	mac.Write([]byte(prefix))
+	mac.Write(body)
+	return mac.Sum(nil)
 }
 
 // requireSecrets panics if there is no secret, or if one is empty or has surrounding white space. An empty secret, as

@@ -13,6 +13,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/endpointkey"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
@@ -187,6 +188,7 @@ func utc(at time.Time) *time.Time {
 
 // describeDigest splits a stored digest into its optional "scheme:" prefix and its sum.
 func describeDigest(stored []byte) *digest {
+	_, stored = endpointkey.CutMarks(stored)
 	prefixLen := max(0, len(stored)-sha256.Size)
 	scheme := strings.TrimSuffix(string(stored[:prefixLen]), ":")
 	return &digest{Scheme: cmp.Or(scheme, idempotency.SHA256().Name), Sum: hex.EncodeToString(stored[prefixLen:])}

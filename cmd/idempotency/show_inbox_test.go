@@ -26,6 +26,7 @@ func TestShowProcessedEventWithADeadLetter(t *testing.T) {
 		}
 		sender := webhook.GitHub("secret")
 		sender.Verify = func(http.Header, []byte) error { return nil }
+		sender.Keep = []string{"?shop"}
 		endpoint := in.Webhook(sender, func(*gorm.DB, webhook.Event) error { return nil })
 		for _, body := range []string{`{"n":1}`, `{"n":2}`} {
 			receiver{t: t, db: db}.post(func(http.Handler) http.Handler { return endpoint }, "/hooks?shop=1", body,

@@ -110,8 +110,9 @@ func TestBadKeyOrCallerRejectsOnlyThatCall(t *testing.T) {
 		c := s.serve(s.create)
 		for problem, keys := range map[string][]string{
 			"is missing: send a unique value, such as a UUID, and reuse it for retries": nil,
-			"is empty":                    {""},
-			"has 2 values: send only one": {"k", "k"},
+			"is empty": {""},
+			"is a placeholder for a missing value: send a unique value, such as a UUID": {"undefined"},
+			"has 2 values: send only one":                {"k", "k"},
 			"has 256 bytes, and at most 255 are allowed": {strings.Repeat("k", 256)},
 		} {
 			requireStatus(t, c.create(keys...).err, codes.InvalidArgument, "the idempotency-key metadata "+problem)

@@ -12,8 +12,9 @@ type Pointer string
 
 // RFC 6901 has exactly one encoding for each location: in a name, / is written as ~1 and ~ as ~0.
 var (
-	pointerSyntax  = regexp.MustCompile(`^(/([^/~]|~[01])*)+$`)
-	pointerEscaper = strings.NewReplacer("~", "~0", "/", "~1")
+	pointerSyntax    = regexp.MustCompile(`^(/([^/~]|~[01])*)+$`)
+	pointerEscaper   = strings.NewReplacer("~", "~0", "/", "~1")
+	pointerUnescaper = strings.NewReplacer("~0", "~", "~1", "/")
 )
 
 // ParsePointer validates a pointer. It rejects "", the whole document, because ignoring that would leave nothing.
@@ -23,6 +24,15 @@ func ParsePointer(text string) (Pointer, error) {
 			"with ~ escaped as ~0 and / as ~1", text)
 	}
 	return Pointer(text), nil
+}
+
+// Names returns the names of the members, or the indexes of the elements, that lead to the value.
+func (p Pointer) Names() []string {
+	names := strings.Split(string(p), "/")[1:]
+	for i, name := range names {
+		names[i] = pointerUnescaper.Replace(name)
+	}
+	return names
 }
 
 // descend returns the pointers that lead into the named member or element, relative to it. It also reports whether a

@@ -51,6 +51,12 @@ const (
 // never change.
 const MismatchReason = "event id reused with another payload"
 
+// OtherEndpointReason is the reason that is stored for [ErrOtherEndpoint]. Like MismatchReason, it must never change.
+const OtherEndpointReason = "another endpoint of this source has processed the event; give each endpoint its own Sender.Source"
+
+// KeyRejections lists, in SQL, the reasons with which an event's own key rejects a delivery. That key does not resolve them.
+const KeyRejections = "('" + MismatchReason + "', '" + OtherEndpointReason + "')"
+
 // TextOmittedNote ends the reason of a failure whose error may quote a payload.
 const TextOmittedNote = " (message not stored; see the application's log, or set Config.StoreErrorText)"
 
@@ -63,14 +69,15 @@ type Failure struct {
 	Reason string
 
 	// KeyChecked means that the delivery claimed the key or compared its digest. Other failures, such as a cancelled
-	// duplicate, do not replace a recorded digest mismatch, which would remove the event from the list.
+	// duplicate, do not replace one of KeyRejections, which would remove the event from the list.
 	KeyChecked bool
 }
 
 // Add merges a failure of the same event that was recorded later.
 func (f *Failure) Add(later Failure) {
 	f.Times += later.Times
-	if f.Reason == MismatchReason && !later.KeyChecked {
+	rejectedByKey := f.Reason == MismatchReason || f.Reason == OtherEndpointReason
+	if rejectedByKey && !later.KeyChecked {
 		return
 	}
 	f.Reason = later.Reason

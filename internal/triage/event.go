@@ -285,5 +285,6 @@ func (t Triage) Payload(ctx context.Context, event Event) (*Payload, error) {
 		defer delete(header, name)
 		return cmp.Or(header[name]...)
 	}
+	delete(header, store.EndpointHeader) // It is opaque.
 	return &Payload{URL: take(store.URLHeader), ProviderID: take(store.ProviderIDHeader), Header: header, Body: stored.Body}, nil
 }

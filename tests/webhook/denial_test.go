@@ -114,7 +114,7 @@ func TestPermanentErrorRollsBack(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)
 		soldOut := fail(errors.New("sold out"))
-		nested := webhook.EventID(db, webhook.Sender{Source: "s", ID: webhook.HeaderID("Idempotency-Key")})(soldOut).ServeHTTP
+		nested := webhook.EventID(db, webhook.Sender{Source: "s", Verify: acceptAll, ID: webhook.HeaderID("Idempotency-Key")})(soldOut).ServeHTTP
 		for _, test := range []struct {
 			respond http.HandlerFunc
 			want    int

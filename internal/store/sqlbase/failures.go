@@ -15,14 +15,14 @@ import (
 // failuresPerDelete keeps a DELETE's locks brief, and its condition within SQLite's limit on the depth of expressions.
 const failuresPerDelete = 250
 
-// IsMismatch is the condition that the failure f is a digest mismatch.
-const IsMismatch = "f.reason = '" + store.MismatchReason + "'"
+// IsKeyRejection is the condition that the event's own key has caused the failure f.
+const IsKeyRejection = "f.reason IN " + store.KeyRejections
 
 // IsUnresolved returns the condition that the failure f is unresolved. A complete key resolves every failure of its
-// event, except a digest mismatch that happened after the claim. keyTable is a quoted name.
+// event, except one of store.KeyRejections that happened after the claim. keyTable is a quoted name.
 func IsUnresolved(keyTable string) string {
 	return "NOT EXISTS (SELECT 1 FROM " + keyTable + " k WHERE k.source = f.source AND k.event_id = f.event_id" +
-		" AND k.completed_at IS NOT NULL AND NOT (" + IsMismatch + " AND k.claimed_at < f.last_at))"
+		" AND k.completed_at IS NOT NULL AND NOT (" + IsKeyRejection + " AND k.claimed_at < f.last_at))"
 }
 
 // FailureTable deletes rows of the failures table.

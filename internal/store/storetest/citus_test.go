@@ -70,7 +70,7 @@ var (
 	usesKeyTable = regexp.MustCompile(`(FROM|JOIN|UPDATE|INTO) (public\.|")idempotency_keys\b`)
 
 	// materializedFailures matches a part of a statement that Citus runs by itself, before the rest.
-	materializedFailures = regexp.MustCompile(`^WITH f AS MATERIALIZED \([^()]*\)`)
+	materializedFailures = regexp.MustCompile(`^WITH f AS MATERIALIZED \(([^()]|\([^()]*\))*\)`)
 
 	// writeWithRowIn matches an UPDATE or DELETE that compares several columns with IN and a subquery. Citus 14 can fail on
 	// it, whichever of the three tables it changes.

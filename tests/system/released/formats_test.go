@@ -7,12 +7,15 @@ import (
 
 // formats has each release that changed what is stored, with the features that it lacks.
 var formats = map[string][]string{
-	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "inbox", "export_new", "ordering"},
-	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "inbox", "export_new", "ordering"},
-	"0.3.0": {"mysql_failures", "sqlite_failures", "inbox", "export_new", "ordering"},
-	"0.4.0": {"inbox", "export_new", "ordering"},
-	"0.5.0": {"ordering"},
-	"0.6.0": {},
+	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "inbox", "export_new", "ordering", "keep"},
+	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "inbox", "export_new", "ordering", "keep"},
+	"0.3.0": {"mysql_failures", "sqlite_failures", "inbox", "export_new", "ordering", "keep"},
+	"0.4.0": {"inbox", "export_new", "ordering", "keep"},
+	"0.5.0": {"ordering", "keep"},
+	"0.6.0": {"keep"},
+
+	// This is the last release of the sixth format. The next one begins the seventh, whose keys can have the marks of an endpoint.
+	"0.17.0": {"keep"},
 }
 
 func (v version) beginsFormat() bool {

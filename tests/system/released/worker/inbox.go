@@ -27,8 +27,11 @@ const webhookSecret = "secret"
 
 // useInbox runs a subcommand of the command inbox.
 func useInbox(ctx context.Context, c client, command string, args []string) error {
-	if command == "work" {
+	switch command {
+	case "work":
 		return workUntilEOF(ctx, c.db)
+	case "stripe":
+		return useStripe(ctx, c.db, args[0], args[1], args[2:])
 	}
 	// No retry becomes due by itself during a test.
 	app, err := newInboxApp(c.db, inbox.Config{Timeout: time.Hour, Backoff: func(int) time.Duration { return time.Hour }})
@@ -106,7 +109,7 @@ func newInboxApp(db *gorm.DB, config inbox.Config) (*inboxApp, error) {
 	in.Handle("orders", app.handleMessage, wait)
 	in.HandleExternal("emails", app.callService, wait)
 	in.HandleExternal("notices", sendNotice, wait)
-	app.endpoint = in.Webhook(newSender(), app.handleEvent, wait)
+	app.endpoint = in.Webhook(keepingQuery(newSender()), app.handleEvent, wait)
 	return app, nil
 }
 
