@@ -5,6 +5,7 @@
 package endpointkey
 
 import (
+	"errors"
 	"time"
 
 	"gorm.io/gorm"
@@ -18,6 +19,10 @@ type Settings struct {
 	// Horizon is how long the provider can deliver the event again. It extends the default retention.
 	Horizon time.Duration
 }
+
+// ErrForeignEvent means that a worker has none of the secrets of the endpoint that stored an event.
+var ErrForeignEvent = errors.New("an endpoint with other secrets has received the event, so this handler has not run; " +
+	"if it does the same work, or the secret was replaced, set Sender.ShareKeys; otherwise give each endpoint its own Sender.Source")
 
 // The root package assigns these variables.
 var (

@@ -52,7 +52,8 @@ const (
 const MismatchReason = "event id reused with another payload"
 
 // OtherEndpointReason is the reason that is stored for [ErrOtherEndpoint]. Like MismatchReason, it must never change.
-const OtherEndpointReason = "another endpoint of this source has processed the event; give each endpoint its own Sender.Source"
+const OtherEndpointReason = "another endpoint of this source has processed the event; " +
+	"if it does the same work, or the secret was replaced, set Sender.ShareKeys; otherwise give each endpoint its own Sender.Source"
 
 // KeyRejections lists, in SQL, the reasons with which an event's own key rejects a delivery. That key does not resolve them.
 const KeyRejections = "('" + MismatchReason + "', '" + OtherEndpointReason + "')"

@@ -7,7 +7,7 @@ import (
 
 // ErrOtherEndpoint means that a webhook's key was stored by another endpoint with the same source. A retry can succeed after
 // a deployment.
-var ErrOtherEndpoint = errors.New(OtherEndpointReason + ", or set Sender.ShareKeys if both do the same work, or if the secret was replaced")
+var ErrOtherEndpoint = errors.New(OtherEndpointReason)
 
 // OtherEndpointError is [ErrOtherEndpoint] for an event.
 type OtherEndpointError struct{ Key Key }

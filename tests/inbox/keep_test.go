@@ -7,6 +7,7 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -26,7 +27,9 @@ func TestKeepNamesWhatIsStored(t *testing.T) {
 		"parameter":     {keep: []string{"?code"}, pattern: "/", target: "/?b=hunter2&%63ode=1+2&Code=hunter2", want: "/?b=-&%63ode=1+2&Code=- -"},
 		"bare secret":   {keep: []string{"?a"}, pattern: "/", target: "/?hunter2&a&hunter2==", want: "/?-=-&a&-=- -"},
 		"whole query":   {keep: []string{"?*"}, pattern: "/", target: "/?token=1&b", want: "/?token=1&b -"},
-		"equal values":  {keep: []string{"{shop}"}, pattern: "POST /v/{shop}/{id}", target: "/v/v/v", want: "/v/v/- -"},
+		"short value":   {keep: []string{"{shop}"}, pattern: "POST /v1/{shop}/{id}", target: "/v1/10/1", want: "/v1/10/- -"},
+		"equal values":  {keep: []string{"{shop}"}, pattern: "/{shop}/{id}", target: "/1/1", want: "/1/1 -"},
+		"subtree":       {keep: []string{}, pattern: "/hooks/{secret}/", target: "/hooks/hunter2/orders/paid", want: "/hooks/-/orders/paid -"},
 		"rest of path":  {keep: []string{"{shop}"}, pattern: "example.com/{shop}/{rest...}", target: "/a/hunter%32/b", want: "/a/- -"},
 	}
 	testdb.Each(t, func(t *testing.T) {
@@ -87,5 +90,49 @@ func TestDuplicateInTheQueryIsRecognizedAfterKeepHasChanged(t *testing.T) {
 			requireEqual(t, "settled", enter(a, sender, signed(t, "github", "/?id=1&amount=5&token=a", ""), "1"), true)
 		}
 		a.requireOrders("1")
+	})
+}
+
+func TestKeptParameterIsComparedWhateverElseTheQueryHas(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		endpoint := a.Webhook(querySender(), storeEvent)
+		for _, target := range []string{"/?id=1&amount=5", "/?id=1&amount=5&retry=1", "/?id=1&amount=500&retry=2"} {
+			deliver(t, endpoint, signed(t, "github", target, ""))
+			a.runOnce()
+		}
+		a.requireOrders("1")
+		requireContains(t, a.onlyDeadLetter().LastError, "different payload")
+	})
+}
+
+// This pattern and its values are those of chi.
+func TestWildcardInsideASegmentIsNotStored(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newAppWithoutTable(t, setup{})
+		sender := webhook.GitHub(secret)
+		sender.Keep = []string{}
+		r := signed(t, "github", "/hooks/hunter2.json", "{}", "X-GitHub-Delivery", "1")
+		r.Pattern = "/{token:[a-z0-9]{7}}.json"
+		r.SetPathValue("token", "hunter2")
+		var queue jsonQueue
+		deliver(t, webhook.Accept(a.db, sender, queue.store), r)
+		requireEqual(t, "path", queue.last(t).URL.Path, "/hooks/"+notStored+".json")
+	})
+}
+
+func TestUnstoredValueIsNeitherAnIDNorAnOrderingKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		requireError(t, a.Add(a.db, job("order:"+notStored)), idempotency.ErrInvalidKey)
+
+		sender := webhook.GitHub(secret)
+		sender.OrderingKey = func(event webhook.Event) (string, error) { return event.Header.Get("X-Tenant"), nil }
+		r := signed(t, "github", "/", "{}", "X-GitHub-Delivery", "1", "X-Tenant", "acme")
+		requireStatus(t, serve(a.Webhook(sender, storeEvent), r), http.StatusInternalServerError)
+		requireContains(t, a.onlyDeadLetter().LastError, "add it to webhook.Sender.Keep")
 	})
 }

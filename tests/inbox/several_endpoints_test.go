@@ -201,7 +201,7 @@ func TestOtherEndpointIsLoggedAndObservedAsAFailure(t *testing.T) {
 		entryPoints["Handler"](a, billing.sender("stripe"), billing.request(t, "stripe", "1"), "1")
 		entryPoints["Handler"](a, analytics.sender("stripe"), analytics.request(t, "stripe", "1"), "1")
 		requireList(t, "observations", &kinds, idempotency.Executed, idempotency.Failed)
-		a.requireLogged("give each endpoint its own Sender.Source, or set Sender.ShareKeys", 1)
+		a.requireLogged("set Sender.ShareKeys; otherwise give each endpoint its own Sender.Source", 1)
 		entryPoints["inbox"](a, analytics.sender("stripe"), analytics.request(t, "stripe", "1"), "1")
 		a.requireLogged("is a dead letter after attempt 2: another endpoint of this source", 1)
 	})
@@ -218,7 +218,26 @@ func TestPendingDeliveryDoesNotAbsorbThatOfAnotherEndpoint(t *testing.T) {
 		deliver(t, a.another(setup{}).Webhook(analytics.sender("stripe"), storeEvent), analytics.request(t, "stripe", "1"))
 		a.drain()
 		a.requireOrders("1")
-		requireContains(t, a.onlyDeadLetter().LastError, "another endpoint")
+		requireContains(t, a.onlyDeadLetter().LastError, "its own Sender.Source")
+	})
+}
+
+func TestWorkerLeavesTheEventOfAnotherService(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		billing := route{path: "/", secrets: "a b"}
+		deliver(t, a.Webhook(billing.sender("stripe"), storeEvent), billing.request(t, "stripe", "1"))
+
+		analytics := a.another(setup{})
+		analytics.Webhook(route{secrets: "c"}.sender("stripe"), func(tx *gorm.DB, _ webhook.Event) error { return createOrder(tx, "counted") })
+		analytics.runOnce()
+		analytics.requireLogged("an endpoint with other secrets has received the event", 1)
+
+		rotated := a.another(setup{})
+		rotated.Webhook(route{secrets: "b"}.sender("stripe"), storeEvent)
+		rotated.drain()
+		a.requireOrders("1")
 	})
 }
 

@@ -31,7 +31,7 @@ func TestUnnamedHeaderIsNeitherStoredNorAbsent(t *testing.T) {
 		a := newApp(t, setup{})
 		var got list[string]
 		endpoint := a.Webhook(webhook.GitHub(secret), func(_ *gorm.DB, event webhook.Event) error {
-			for _, name := range []string{"X-GitHub-Event", "Content-Type", "X-Key", "X-GitHub-Token", "X-Verification-Status", "X-Absent"} {
+			for _, name := range []string{"X-GitHub-Event", "Content-Type", "X-Key", "X-Github-Token", "X-Verification-Status", "X-Absent"} {
 				got.add(event.Header.Get(name))
 			}
 			return nil
@@ -39,7 +39,7 @@ func TestUnnamedHeaderIsNeitherStoredNorAbsent(t *testing.T) {
 		r := gitHubRequest(t, "1", "{}")
 		r.Header.Set("Content-Type", "application/json")
 		r.Header.Set("X-Key", "hunter2")
-		r.Header.Set("X-GitHub-Token", "hunter2")
+		r.Header.Set("X-Github-Token", "hunter2")
 		r.Header.Set("X-Verification-Status", "approved")
 		deliver(t, endpoint, r)
 		a.requireNotStored("hunter2")

@@ -17,7 +17,9 @@ import (
 
 // itemDigest compares one field of a JSON body.
 var itemDigest = idempotency.Digest{Name: "item", Sum: func(body []byte) [32]byte {
-	var order struct{ Item string }
+	var order struct {
+		Item string `json:"item"`
+	}
 	_ = json.Unmarshal(body, &order)
 	return sha256.Sum256([]byte(order.Item))
 }}
