@@ -19,7 +19,8 @@ cause. Each gets all of its attempts again. The application's workers process
 them, so Inbox.Run must be running.
 
 Each event is processed once, even if it is retried twice or redelivered. If it
-has several payloads, processing one deletes the dead letters of the others.
+has several payloads, only one is processed. The dead letter of a duplicate is
+then deleted, and that of a different payload is kept.
 
 An event that failed outside the inbox has no stored payload. Have its webhook
 provider, queue or client send the event again. That does not help if it was
@@ -298,7 +299,7 @@ func (r *retryCommand) orderNotes(plan retryPlan) []string {
 	}
 	if redelivered := plan.messages.Redelivered; redelivered > 0 {
 		notes = append(notes, "This omits "+quantity(redelivered, "dead letter")+" whose event was redelivered with its ordering key. "+
-			"Processing the redelivery deletes such a dead letter. If the redelivery has failed too, include it in a retry.")
+			"Processing the redelivery deletes such a dead letter, if it is a duplicate. If the redelivery has failed too, include it in a retry.")
 	}
 	if r.force && plan.messages.Ordered > 0 {
 		notes = append(notes, "--force also covers the pending messages with the same ordering keys, if they have expired.")

@@ -72,10 +72,13 @@ type InboxAdmin interface { //nolint:interfacebloat // It lists every query that
 // ErrNoInbox means that the inbox table does not exist, which is normal for an application without an inbox.
 var ErrNoInbox = errors.New("it does not exist")
 
+// PreviousErrorLabel separates the error of a cancellation or a digest mismatch from the one that it has replaced.
+const PreviousErrorLabel = "\n\nThe previous error was: "
+
 // CancelReason is the error of a cancelled message. If the message had an error, that follows CancelPrefix instead.
 const (
 	CancelReason = "cancelled by an operator"
-	CancelPrefix = CancelReason + "\n\nThe previous error was: "
+	CancelPrefix = CancelReason + PreviousErrorLabel
 )
 
 // Scope limits a query of the inbox. A zero field matches every message.

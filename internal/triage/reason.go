@@ -21,12 +21,10 @@ func (e Event) Reason() string {
 // stackStart matches the header of a goroutine's stack trace, or the first frame of one that has no header.
 var stackStart = regexp.MustCompile(`goroutine \d+ \[|\n.+\n\t.+\.go:\d`)
 
-// errorText returns the error without what is stored after it: a note, a stack trace, or the error before a cancellation.
+// errorText returns the error without what is stored after it: a note, a stack trace, or the previous error.
 func (e Event) errorText() string {
 	text, _ := e.withoutNote()
-	if strings.HasPrefix(text, store.CancelPrefix) {
-		return store.CancelReason
-	}
+	text, _, _ = strings.Cut(text, store.PreviousErrorLabel)
 	if mayHaveStack := strings.Contains(text, "\n\t") || strings.Contains(text, "goroutine "); mayHaveStack {
 		return stackStart.Split(text, 2)[0]
 	}

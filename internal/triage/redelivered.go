@@ -11,8 +11,9 @@ import (
 // Retrying that dead letter would run the event ahead of the redelivery's position. A bulk retry therefore omits it, even
 // if the redelivery is a dead letter too, or is not selected.
 //
-// The event is not lost. Processing the redelivery deletes the dead letter, and discarding the redelivery makes it
-// retryable again. A retry by event ID always includes it, because its payload may be the only one that works.
+// The event is not lost. Processing the redelivery deletes the dead letter if it is a duplicate, and discarding the
+// redelivery makes it retryable again. A retry by event ID always includes it, because its payload may be the only one
+// that works.
 
 // RecountForRetry returns a summary without the dead letters that [Triage.Retry] omits, and with their number in
 // Redelivered. It is separate from the count because it needs a query for each dead letter that lacks its ordering key.

@@ -1,8 +1,11 @@
 package inbox_test
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -76,8 +79,8 @@ func TestRevivedDeadLetterHasAllItsAttempts(t *testing.T) {
 	})
 }
 
-// A dead letter that remained could be retried after the key has expired, and would be written again.
-func TestSuccessDeletesTheDeadLettersOfItsEvent(t *testing.T) {
+// The payloads differ, but have the same digest.
+func TestSuccessDeletesTheDeadLetterOfADuplicate(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a, endpoint := withStripeDeadLetter(t)
@@ -86,6 +89,140 @@ func TestSuccessDeletesTheDeadLettersOfItsEvent(t *testing.T) {
 		a.runOnce()
 		a.requireOrders("evt_1")
 		a.requireEmpty()
+	})
+}
+
+func orderCommand(body string) inbox.Message {
+	return inbox.Message{Source: jobs, ID: "order-7", Body: []byte(body)}
+}
+
+// storeAllButRefunds is a handler that stores the message's body.
+func storeAllButRefunds(tx *gorm.DB, m inbox.Message) error {
+	if string(m.Body) == "refund" {
+		return errHandler
+	}
+	return createOrder(tx, string(m.Body))
+}
+
+func TestSuccessKeepsTheDeadLetterOfADifferentPayload(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) { keepsDifferentPayload(t, newApp(t, singleAttempt())) })
+}
+
+func keepsDifferentPayload(t *testing.T, a *app) {
+	t.Helper()
+	var handled list[string]
+	a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+		handled.add(string(m.Body))
+		return storeAllButRefunds(tx, m)
+	})
+	for _, body := range []string{"refund", "ship"} {
+		requireNoError(t, a.Add(a.db, orderCommand(body)))
+		a.runOnce()
+	}
+	a.requireOrders("ship")
+	a.requireCounts(0, 1)
+	letter := a.onlyDeadLetter()
+	requireEqual(t, "body", string(letter.Body), "refund")
+	reason, earlier, _ := strings.Cut(letter.LastError, "\n")
+	requireContains(t, reason, "different payload")
+	requireContains(t, earlier, errHandler.Error())
+
+	a.retry(inbox.Filter{}, 1)
+	a.runOnce()
+	requireEqual(t, "the error after a retry", a.onlyDeadLetter().LastError, letter.LastError)
+	requireList(t, "handled messages", &handled, "refund", "ship")
+}
+
+// The key is removed after the success, and before a worker has compared the dead letter with it.
+func TestSuccessNeverRunsTheHandlerOfADeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		broken := newApp(t, singleAttempt())
+		broken.Handle(jobs, storeAllButRefunds)
+		requireNoError(t, broken.Add(broken.db, orderCommand("refund")))
+		broken.runOnce()
+
+		a := broken.another(setup{})
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			forget := func(context.Context) { broken.db.Exec("DELETE FROM idempotency_keys") }
+			return errors.Join(createOrder(tx, string(m.Body)), idempotency.AfterCommit(tx, forget))
+		})
+		requireNoError(t, a.Add(a.db, orderCommand("ship")))
+		a.runOnce()
+		requireEqual(t, "keys", a.count("idempotency_keys"), 0)
+		a.requireOrders("ship")
+		requireEqual(t, "body", string(a.onlyDeadLetter().Body), "refund")
+	})
+}
+
+// With another error, a retry of everything but the cancelled messages would release it.
+func TestSuccessLeavesACancelledMessageUnchanged(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, hasFailed := range []bool{false, true} {
+			a := newApp(t, setup{})
+			a.Handle(jobs, storeAllButRefunds)
+			requireNoError(t, a.Add(a.db, orderCommand("refund")))
+			if hasFailed {
+				a.runOnce()
+			}
+			_, err := a.Cancel(t.Context(), inbox.Filter{ID: "order-7"})
+			requireNoError(t, err)
+			before := a.onlyDeadLetter()
+
+			requireNoError(t, a.Add(a.db, orderCommand("ship")))
+			a.runOnce()
+			a.requireOrders("ship")
+			after := a.onlyDeadLetter()
+			requireEqual(t, "error", after.LastError, before.LastError)
+			requireEqual(t, "time of the failure", after.FailedAt, before.FailedAt)
+		}
+	})
+}
+
+func TestSuccessReleasesTheOrderingKeyOfItsDeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		const next = `{"id":"evt_2"}`
+		sender := webhook.Stripe(secret)
+		sender.OrderingKey = func(webhook.Event) (string, error) { return "customer", nil }
+		for redelivery, wantDead := range map[string]int64{stripeResend: 0, stripeOtherAmount: 1} {
+			broken := newApp(t, setup{})
+			endpoint := broken.Webhook(sender, rejectEvent)
+			deliver(t, endpoint, stripeRequest(t, stripeEvent))
+			deliver(t, endpoint, stripeRequest(t, next))
+			broken.runOnce()
+			broken.requireCounts(1, 1)
+
+			a := broken.another(setup{})
+			deliver(t, a.Webhook(sender, storeEvent), stripeRequest(t, redelivery))
+			a.runOnce()
+			a.requireOrders("evt_1", "evt_2")
+			a.requireCounts(0, wantDead)
+		}
+	})
+}
+
+// On PostgreSQL, a shared statement would otherwise complete the call.
+func TestExternalCallKeepsTheDeadLetterOfADifferentPayload(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, singleAttempt())
+		var called list[string]
+		a.HandleExternal(jobs, func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+			called.add(string(m.Body))
+			if string(m.Body) == "refund" {
+				return nil, errHandler
+			}
+			return nil, nil
+		})
+		for _, body := range []string{"refund", "ship"} {
+			requireNoError(t, a.Add(a.db, orderCommand(body)))
+			a.runOnce()
+		}
+		requireList(t, "calls", &called, "refund", "ship")
+		requireContains(t, a.onlyDeadLetter().LastError, "different payload")
 	})
 }
 
