@@ -3,6 +3,9 @@ package store
 import "context"
 
 // Sweep deletes expired keys in batches. It keeps a cursor, so it is not safe for concurrent use.
+//
+// It skips a key while the inbox has a row of its event that is not past its SafeUntil. A handler would otherwise run for
+// that duplicate. It locks no row of the inbox.
 type Sweep interface {
 	// Prepare is called before each series of batches. It returns an error that wraps ErrSchema unless the table is a
 	// key table.

@@ -89,7 +89,7 @@ func explain(t *testing.T, pool *sql.DB, s statement) (plan string) {
 	if testdb.Of(t).Has(testdb.MySQL) {
 		prefix = "EXPLAIN FORMAT=TRADITIONAL " // MySQL 9 prints a tree by default.
 	}
-	query := s.query[strings.Index(s.query, "SELECT"):] // MariaDB cannot explain the SET STATEMENT before it.
+	query := s.query[regexp.MustCompile(`WITH|SELECT`).FindStringIndex(s.query)[0]:] // MariaDB cannot explain the SET STATEMENT before it.
 	rows, err := pool.Query(prefix+query, s.args...)
 	requireNoError(t, err)
 	defer rows.Close()
