@@ -168,6 +168,17 @@ func TestErrorFilterMatchesTheDisplayedMismatch(t *testing.T) {
 	})
 }
 
+// After a fix, a forced retry of its error must not include a payload that the event's key has since rejected.
+func TestErrorFilterIgnoresThePreviousError(t *testing.T) {
+	t.Parallel()
+	eachDatabase(t, func(t *testing.T, a *app) {
+		a.failMessages("dead", "a different payload"+store.PreviousErrorLabel+"timeout")
+		for text, want := range map[string]int64{"different payload": 1, "timeout": 0} {
+			wantEqual(t, "the matches of "+text, a.count(triage.Selection{Kinds: everything, ErrorContains: text}).Dead, want)
+		}
+	})
+}
+
 func TestRetryIncludesWaitingMessagesAndSkipsExpiredOnes(t *testing.T) {
 	t.Parallel()
 	eachDatabase(t, func(t *testing.T, a *app) {
