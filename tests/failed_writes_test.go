@@ -92,7 +92,7 @@ func TestIgnoredWriteNamesItsCauseAndItsTableOnce(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db, _ := openWithBudgets(t, gorm.Config{})
-		requireIgnoredWrite(t, viaDo(db, "null", ignore(db, "UPDATE budgets SET amount = NULL")),
+		requireIgnoredWrite(t, viaDo(db, "not null", ignore(db, "UPDATE budgets SET amount = NULL")),
 			`: not-null violation, column amount in a write to "budgets"`)
 		requireIgnoredWrite(t, viaDo(db, "argument", ignore(db, "UPDATE budgets SET amount = ?", unencodable{})),
 			`: client-side error in a write to "budgets"`)
