@@ -26,6 +26,7 @@ var senderWithEarlierID = webhook.Sender{
 	Source: "s",
 	Verify: trustedSender.Verify,
 	ID:     trustedSender.ID,
+	Keep:   []string{"Idempotency-Key"},
 	EarlierID: func(header http.Header, _ []byte) (string, error) {
 		return "earlier " + header.Get("Idempotency-Key"), nil
 	},
