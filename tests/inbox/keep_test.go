@@ -52,6 +52,20 @@ func TestKeepNamesWhatIsStored(t *testing.T) {
 	})
 }
 
+func TestBeforeStoreRemovesASecretFromThePath(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		sender := webhook.GitHub(secret)
+		sender.BeforeStore = func(_ *http.Request, event *webhook.Event) { event.URL.Path = "/hooks" }
+		r := signed(t, "github", "/hooks/hunter2", "{}", "X-GitHub-Delivery", "1")
+		deliver(t, a.Webhook(sender, storeEvent), r)
+		a.requireCounts(1, 0)
+		a.requireNotStored("hunter2")
+		requireEqual(t, "the request's own path", r.URL.Path, "/hooks/hunter2")
+	})
+}
+
 func TestInvalidNameInKeepPanics(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
