@@ -11,7 +11,8 @@
 //   - All databases: schema, overdue-keys, missing-index and failures-index. After a schema finding, the other checks
 //     of the keys do not run.
 //   - With an inbox table: dead-letters, failing-messages, uncounted-messages, stalled-inbox, inbox-schema and inbox-index.
-//   - PostgreSQL: deleted-early, long-holder, privileges and, if no index is missing, incomplete-claims.
+//     If that table cannot be read, the finding is inbox-table.
+//   - PostgreSQL: api-access, deleted-early, long-holder, privileges and, if no index is missing, incomplete-claims.
 //   - Citus: also undistributed and inbox-distribution.
 //   - MySQL and MariaDB: no-transactions, not-durable and replica.
 //   - Group Replication: also multi-primary and outside-group.

@@ -36,6 +36,18 @@ func (t *target) applyRequired(ctx context.Context, db *sql.DB, o options) error
 			return err
 		}
 	}
+	return t.protect(ctx, db)
+}
+
+// protect runs each time, because a new partition, a restored dump or a grant on all tables can expose the tables again.
+func (t *target) protect(ctx context.Context, db *sql.DB) error {
+	script := stripAnnotations(t.backend.protectionSQL())
+	if script == "" {
+		return nil
+	}
+	if err := t.backend.execScript(ctx, db, script); err != nil {
+		return fmt.Errorf("protect the tables: %w", t.withPrivilegeHint(err))
+	}
 	return nil
 }
 
@@ -58,6 +70,8 @@ func (t *target) applyOptional(ctx context.Context, db *sql.DB, o options) error
 		switch {
 		case errors.Is(err, errOtherBuilder):
 			o.inform(ctx, errOtherBuilder.Error()+", so this run skips them; let it finish before you repair an index")
+		case m.version == privilegesVersion:
+			o.warn(ctx, "the tables are protected, but that is not recorded until you migrate again: "+err.Error())
 		case m.concurrent:
 			o.warn(ctx, "deliveries work, but an index may be missing until you migrate again: "+err.Error())
 		case timedOut, isLeased, errors.Is(err, errPartlyApplied), t.backend.isPermissionDenied(err):
@@ -119,7 +133,7 @@ func (t *target) commitMigration(ctx context.Context, tx *sql.Tx, m migration) e
 	if err := t.backend.execScript(ctx, tx, t.backend.lockSQL()); err != nil {
 		return err
 	}
-	if !m.concurrent {
+	if !m.isOnlyRecorded() {
 		if err := t.runUnlessResultExists(ctx, tx, m); err != nil {
 			return err
 		}

@@ -61,9 +61,11 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// resolveSchema qualifies the target's tables with their schema, if the database has a search path.
 	resolveSchema(ctx context.Context, db *sql.DB) error
 
-	// locationWarning returns a warning if the search path may select the wrong table, and "" otherwise. The table
-	// must exist.
-	locationWarning(ctx context.Context, db *sql.DB) (string, error)
+	// checkSearchPath returns an error that wraps store.ErrSchema if the search path may select the wrong table.
+	checkSearchPath(ctx context.Context, db *sql.DB) error
+
+	// protectionSQL returns the statements that follow the creation of any table, or "". They only read if there is nothing to do.
+	protectionSQL() string
 
 	// inspect reads what already exists in the database, and sets the target's hasVersions.
 	inspect(ctx context.Context, db *sql.DB) error
@@ -107,9 +109,8 @@ type guardWriter interface {
 	// the tables exists.
 	existingTablesGuard(tables []store.Table) string
 
-	// inboxLocationGuard returns statements that fail if a new inbox table would not be in the schema of the key table,
-	// or "" if it always is.
-	inboxLocationGuard() string
+	// searchPathGuard returns statements that fail if the search path may select the wrong table, or "" if it cannot.
+	searchPathGuard() string
 }
 
 // defaultDialect applies without [WithDialect].

@@ -44,7 +44,7 @@ func TestConcurrentUp(t *testing.T) {
 					})
 				}
 				pods.Wait()
-				assertEqual(t, "versions", queryLines(t, pool, "SELECT version_id::text FROM idempotency_goose_version ORDER BY id"), "0\n1\n2\n3")
+				assertEqual(t, "versions", queryLines(t, pool, "SELECT version_id::text FROM idempotency_goose_version ORDER BY id"), "0\n1\n2\n3\n4")
 				exec(t, pool, "DROP TABLE idempotency_keys, idempotency_goose_version")
 			}
 		})

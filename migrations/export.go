@@ -27,9 +27,8 @@ import (
 // upgrade of the library to add the new ones. Unless [WithPartitions] is given, the new files use the same partitioning
 // as the earlier ones.
 //
-// The application's goose runs and records the files, so [WithVersionTable] has no effect and [Up] is not needed. A
-// table name without a schema means the first schema of the search path. [Warnings] reports it if that table hides the
-// keys of one in a later schema.
+// The application's goose runs and records the files, so [WithVersionTable] has no effect and [Up] is not needed. Like
+// Up, they fail if PostgreSQL's search path is ambiguous: see [WithSchemaPerTenant].
 func Export(dir string, opts ...Option) (written []string, err error) {
 	defer wrapError(&err, "export migrations")
 	e, err := planExport(dir, newOptions(opts))
@@ -157,7 +156,9 @@ func (t *target) exportedMigrations() []migration {
 	for i, m := range list {
 		switch {
 		case m.version == keysVersion:
-			list[i].text = withGuard(m.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.conflictGuard())
+			list[i].text = withGuard(m.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.backend.searchPathGuard()+t.conflictGuard())
+		case m.version == privilegesVersion: // A first file from an earlier version has no guard.
+			list[i].text = paragraphs(upAnnotation, t.backend.searchPathGuard()+t.backend.protectionSQL(), downAnnotation, m.down)
 		case m.concurrent && t.repartitioned:
 			list[i].text = t.render(indexCheckMigration)
 		}

@@ -60,6 +60,7 @@ func (e *export) singleFile() (exportedFile, error) {
 
 	// The statements for partitions and the inbox come from migrations that accept an existing table.
 	up = strings.NewReplacer("TABLE IF NOT EXISTS", "TABLE", "INDEX IF NOT EXISTS", "INDEX").Replace(up)
+	up = paragraphs(up, t.backend.protectionSQL())
 
 	header := "-- Keep the following lines. They tell later exports which of the library's migrations this file includes.\n"
 	for _, m := range e.all {
@@ -97,23 +98,14 @@ func (b *postgresBackend) existingTablesGuard(tables []store.Table) string {
 	var conditions []string
 	for _, table := range tables {
 		name := store.QuoteLiteral(table.Quoted())
-		if b.schemaPerTenant && table.Schema == "" {
+		if b.schemaPerTenant {
 			name = "quote_ident(current_schema()) || '.' || " + name
 		}
 		conditions = append(conditions, "to_regclass("+name+") IS NOT NULL")
 	}
 	const message = existingTablesMessage + "\n  If the table is in a later schema of the search path: add (--schema-per-tenant) " +
 		"to give each tenant its own. Without tenants: also specify that schema (--table)."
-	return b.tenantSchemaGuard() + existingTablesComment + b.failIf(strings.Join(conditions, "\n  OR "), message)
-}
-
-// tenantSchemaGuard keeps a tenant's tables out of a shared schema. PostgreSQL skips a missing schema in the search path.
-func (b *postgresBackend) tenantSchemaGuard() string {
-	guard := b.missingSchemaGuardSQL()
-	if guard == "" {
-		return ""
-	}
-	return "-- Fails if the tenant's schema does not exist.\n-- +goose StatementBegin\n" + guard + "-- +goose StatementEnd\n\n"
+	return existingTablesComment + b.failIf(strings.Join(conditions, "\n  OR "), message) + "\n" + b.searchPathGuard()
 }
 
 // existingTablesGuard checks all tables before the first is created, because MySQL cannot roll back CREATE TABLE.

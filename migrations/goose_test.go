@@ -13,7 +13,7 @@ func TestGooseNamesTheFixForAPartitionedTable(t *testing.T) {
 	t.Parallel()
 	pool := openPool(t, emptyDatabase(t))
 	noError(t, migrations.Up(t.Context(), pool, migrations.WithPartitions(2)))
-	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id = 3")
+	exec(t, pool, "DELETE FROM idempotency_goose_version WHERE version_id >= 3")
 	provider := gooseProvider(t, pool, migrations.FS, migrations.DefaultVersionTable)
 	_, err := provider.Up(t.Context())
 	assertErrorContains(t, err, "--partitions 2", "idempotency migrate up")

@@ -27,7 +27,12 @@ func emptyDatabase(t *testing.T) *pgx.ConnConfig {
 }
 
 // migrationFiles are PostgreSQL's migrations, in order.
-var migrationFiles = []string{"00001_create_idempotency_keys.sql", "00002_alter_idempotency_keys.sql", "00003_index_idempotency_keys.sql"}
+var migrationFiles = []string{
+	"00001_create_idempotency_keys.sql",
+	"00002_alter_idempotency_keys.sql",
+	"00003_index_idempotency_keys.sql",
+	"00004_protect_idempotency_keys.sql",
+}
 
 // rollBackAll rolls back every migration.
 func rollBackAll(t *testing.T, pool *sql.DB, opts ...migrations.Option) {

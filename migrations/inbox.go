@@ -153,7 +153,7 @@ func (t inboxTarget) checkAbsent(ctx context.Context, db *sql.DB) error {
 
 // script returns the inbox's part of [SQL].
 func (t inboxTarget) script() string {
-	parts := []string{stripAnnotations(t.backend.inboxLocationGuard() + t.conflictGuard()), t.backend.createVersionTableSQL()}
+	parts := []string{stripAnnotations(t.conflictGuard()), t.backend.createVersionTableSQL()}
 	for _, m := range t.migrations() {
 		parts = append(parts, t.backend.applyIfPendingSQL(m))
 	}
@@ -164,7 +164,10 @@ func (t inboxTarget) script() string {
 func (t inboxTarget) exportedMigrations() []migration {
 	list := t.migrations()
 	first := &list[0]
-	first.text = withGuard(first.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.backend.inboxLocationGuard()+t.conflictGuard())
+	first.text = withGuard(first.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.backend.searchPathGuard()+t.conflictGuard())
+	if protection := t.backend.protectionSQL(); protection != "" {
+		first.text = strings.Replace(first.text, downAnnotation, protection+"\n"+downAnnotation, 1)
+	}
 	for i, m := range list {
 		if !m.concurrent {
 			list[i].text = withGuard(m.text, downAnnotation, t.conflictGuard())

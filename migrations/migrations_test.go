@@ -148,8 +148,8 @@ func TestUpWithReadOnlyRole(t *testing.T) {
 	noError(t, migrations.Up(t.Context(), owner))
 	exec(t, owner, "GRANT SELECT ON idempotency_goose_version TO "+role)
 	noError(t, migrations.Up(t.Context(), reader))
-	exec(t, owner, "DELETE FROM idempotency_goose_version WHERE version_id = 3")
-	noError(t, migrations.Up(t.Context(), reader)) // The service starts before the owner has applied the index migration.
+	exec(t, owner, "DELETE FROM idempotency_goose_version WHERE version_id >= 3")
+	noError(t, migrations.Up(t.Context(), reader)) // The service starts before the owner has applied the optional migrations.
 	assertErrorContains(t, migrations.Down(t.Context(), reader), "idempotency: migrate down: ", "must be owner", "as a role that owns the table")
 	noError(t, migrations.Validate(t.Context(), reader))
 

@@ -52,7 +52,9 @@ func WithTable(name string) Option {
 // public has them too. Use it if each tenant has a schema: tenants that share a table can receive each other's responses.
 // That schema must exist. Pass the option to every function of this package.
 //
-// Without the option, [Up] uses a table in a later schema and logs a warning, because a new table would hide its keys.
+// Without the option, the functions fail if only a later schema has the table, or if a new table hides its keys. To keep using that
+// table, put its schema in [WithTable] and Config.Table. The option is recorded in the table's comment, for the plugin's own checks.
+//
 // The option has no effect if the name in [WithTable] has a schema, or on MySQL and SQLite.
 func WithSchemaPerTenant() Option {
 	return func(o *options) { o.schemaPerTenant = true }

@@ -56,21 +56,28 @@ SELECT pg_catalog.pg_advisory_xact_lock(8295383109394550928);
 }
 
 func (b *postgresBackend) script(inboxScript string) string {
-	parts := []string{"BEGIN;\n", b.missingSchemaGuardSQL(), b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
+	parts := []string{"BEGIN;\n", b.lockSQL(), stripAnnotations(b.searchPathGuard()), b.createVersionTableSQL(), stripAnnotations(b.conflictGuard())}
 	for _, m := range b.migrations() {
-		if m.version == keysVersion {
-			m.up = b.hiddenKeysWarningSQL() + m.up
-		}
 		parts = append(parts, b.applyIfPendingSQL(m))
 	}
-	return strings.Join(parts, "") + inboxScript + b.sharedTableWarningSQL() + "COMMIT;\n"
+	return strings.Join(parts, "") + inboxScript + stripAnnotations(b.protectionSQL()) + "COMMIT;\n"
+}
+
+// protectionSQL implements backend. It is migration 4, which covers the tables that exist at the time.
+func (b *postgresBackend) protectionSQL() string {
+	file, err := FS.ReadFile("00004_protect_idempotency_keys.sql")
+	if err != nil {
+		panic(err) // The file is embedded.
+	}
+	up, _ := sections(b.render(string(file)))
+	return b.tenantMarkSQL() + strings.TrimSpace(up) + "\n"
 }
 
 // applyIfPendingSQL is commitMigration as SQL. It cannot run a concurrent migration, and records one if its result exists.
 func (b *postgresBackend) applyIfPendingSQL(m migration) string {
 	const format = "DO $version$ BEGIN IF %s THEN\n%sEND IF; END $version$;\n"
 	resultExists := b.resultCondition(m.version)
-	if m.concurrent {
+	if m.isOnlyRecorded() {
 		return fmt.Sprintf(format, resultExists, b.recordVersionSQL(m.version))
 	}
 	if next := m.version + 1; b.isConcurrent(next) { // In a script, only m can give a small table those indexes.

@@ -31,7 +31,10 @@ type migration struct {
 }
 
 // isOptional reports whether Up can leave the migration to a later run. No required migration may depend on it.
-func (m migration) isOptional() bool { return m.concurrent || m.version == orderingVersion }
+func (m migration) isOptional() bool { return m.isOnlyRecorded() || m.version == orderingVersion }
+
+// isOnlyRecorded reports whether Up and the script do the migration's work in another step.
+func (m migration) isOnlyRecorded() bool { return m.concurrent || m.version == privilegesVersion }
 
 // title returns the file's name without its version.
 func (m migration) title() string {
@@ -104,7 +107,11 @@ func (t *target) render(text string) string {
 	for i, part := range parts {
 		parts[i] = tableNamePattern.ReplaceAllStringFunc(part, t.renderTableName)
 	}
-	return t.backend.applyPartitions(strings.Join(parts, mysqlWhereTable(t.table.Inbox())))
+	versionTables := strings.NewReplacer(
+		"'"+DefaultVersionTable+"'", store.QuoteLiteral(t.versionTable.Quoted()),
+		"'"+DefaultVersionTable+"_inbox'", store.QuoteLiteral(t.versionTable.Inbox().Quoted()),
+	)
+	return t.backend.applyPartitions(versionTables.Replace(strings.Join(parts, mysqlWhereTable(t.table.Inbox()))))
 }
 
 // renderTableName returns the replacement for a match of tableNamePattern.

@@ -10,11 +10,12 @@ import (
 // This file describes the result of each migration, as a SQL condition on the system catalog. A migration whose result
 // exists is recorded instead of run. No condition takes a lock that a delivery would wait for.
 
-// The versions of the migrations. Only PostgreSQL has the two for indexes.
+// The versions of the migrations. Only PostgreSQL has those for indexes and privileges.
 const (
 	keysVersion            = 1
 	failuresVersion        = 2
 	keyIndexesVersion      = 3
+	privilegesVersion      = 4
 	inboxVersion           = 1001
 	orderingVersion        = 1002
 	orderingIndexesVersion = 1003
@@ -53,6 +54,8 @@ func (b *postgresBackend) resultCondition(version int64) string {
 		)
 	case keyIndexesVersion:
 		return "EXISTS (SELECT " + indexesOnColumn(keys, "expires_at") + " AND indisvalid)"
+	case privilegesVersion: // Every run applies protectionSQL. goose rejects a gap in the versions, so this one waits for the index.
+		return b.recordedCondition(keyIndexesVersion)
 	case inboxVersion:
 		return allOf(regclassInFirstSchema(b.table.Inbox())+" IS NOT NULL", hasIndexes(b.catalog().InboxIndexes...))
 	case orderingVersion:

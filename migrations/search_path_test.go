@@ -4,14 +4,14 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"errors"
-	"log"
 	"log/slog"
 	"os"
 	"strings"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
+	"gorm.io/driver/postgres"
+	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
@@ -55,49 +55,58 @@ func installedInPublic(t *testing.T) (*pgx.ConnConfig, *sql.DB) {
 	return config, pool
 }
 
-// upAndWarnings returns what Up logs, and what Warnings returns afterwards.
-func upAndWarnings(t *testing.T, pool *sql.DB, opts ...migrations.Option) (logged, returned string) {
+// checkSchema runs the plugin's own check on a pool.
+func checkSchema(t *testing.T, pool *sql.DB, table string) error {
 	t.Helper()
-	var output strings.Builder
-	noError(t, migrations.Up(t.Context(), pool, append(opts, migrations.WithLogger(slog.New(slog.NewTextHandler(&output, nil))))...))
-	warnings, err := migrations.Warnings(t.Context(), pool, opts...)
+	db, err := gorm.Open(postgres.New(postgres.Config{Conn: pool}))
 	noError(t, err)
-	return output.String(), strings.Join(warnings, "\n")
+	noError(t, db.Use(idempotency.New(idempotency.Config{Table: table})))
+	return idempotency.CheckSchema(t.Context(), db)
 }
 
-func assertWarns(t *testing.T, pool *sql.DB, parts ...string) {
+// assertAmbiguous requires Up and both checks to fail.
+func assertAmbiguous(t *testing.T, pool *sql.DB, parts ...string) {
 	t.Helper()
-	logged, returned := upAndWarnings(t, pool)
-	for _, part := range parts {
-		if !strings.Contains(logged, part) || !strings.Contains(returned, part) {
-			t.Errorf("got log %q and warnings %q, want %q in both", logged, returned, part)
+	for _, err := range []error{migrations.Up(t.Context(), pool), migrations.Validate(t.Context(), pool), checkSchema(t, pool, "")} {
+		assertErrorContains(t, err, append(parts, "ambiguous search path", "WithSchemaPerTenant")...)
+		if !errors.Is(err, idempotency.ErrSchema) {
+			t.Errorf("got %v, want ErrSchema", err)
 		}
 	}
 }
 
+// assertNoWarning requires Up to log nothing, and Warnings to return nothing afterwards.
 func assertNoWarning(t *testing.T, pool *sql.DB, opts ...migrations.Option) {
 	t.Helper()
-	logged, returned := upAndWarnings(t, pool, opts...)
-	assertEqual(t, "warnings", logged+returned, "")
+	var logged strings.Builder
+	noError(t, migrations.Up(t.Context(), pool, append(opts, migrations.WithLogger(slog.New(slog.NewTextHandler(&logged, nil))))...))
+	warnings, err := migrations.Warnings(t.Context(), pool, opts...)
+	noError(t, err)
+	assertEqual(t, "warnings", logged.String()+strings.Join(warnings, "\n"), "")
 }
 
 // A new table in the first schema would hide the keys from every claim, and a shared one would mix the tenants' keys.
-func TestUpKeepsAndReportsATableInALaterSchema(t *testing.T) {
+func TestATableInALaterSchemaIsRefused(t *testing.T) {
 	t.Parallel()
 	config, admin := installedInPublic(t)
 	exec(t, admin, "CREATE SCHEMA app")
 	for _, path := range []string{`"$user", public`, "pg_catalog, PUBLIC, app", `"public",app`} {
-		assertNoWarning(t, openPool(t, withSetting(config, "search_path", path)))
+		pool := openPool(t, withSetting(config, "search_path", path))
+		assertNoWarning(t, pool)
+		noError(t, checkSchema(t, pool, ""))
 	}
 
 	exec(t, admin, "CREATE SCHEMA AUTHORIZATION CURRENT_USER")
-	before := queryLines(t, admin, relationsQuery)
 	for _, path := range []string{"app, public", `"$user", public`, "missing,public"} {
 		pool := openPool(t, withSetting(config, "search_path", path))
-		assertWarns(t, pool, "ambiguous search path", "public.idempotency_keys", "each other's responses", "WithSchemaPerTenant")
+		assertAmbiguous(t, pool, "public.idempotency_keys", "each other's responses")
+		for _, method := range []string{"SQL", "Export"} {
+			assertErrorContains(t, migrationMethods[method](t, openPool(t, withSetting(config, "search_path", path))), "ambiguous search path")
+		}
 		assertNoWarning(t, pool, migrations.WithTable("public.idempotency_keys"))
+		noError(t, checkSchema(t, pool, "public.idempotency_keys"))
 	}
-	assertEqual(t, "relations", queryLines(t, admin, relationsQuery), before)
+	assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "public")
 }
 
 // The search path of Supabase's default role begins with an entry that names no schema.
@@ -108,20 +117,7 @@ func TestSupabasesSearchPathIsNotATenants(t *testing.T) {
 	assertNoWarning(t, supabase)
 	assertNoWarning(t, supabase, migrations.WithSchemaPerTenant())
 
-	tenant := openPool(t, withSetting(config, "search_path", `"\$user", missing, public`))
-	assertWarns(t, tenant, "ambiguous search path", "missing")
-}
-
-// The test is not parallel, because it redirects the default logger.
-func TestUpWarnsWithTheDefaultLogger(t *testing.T) {
-	config, _ := installedInPublic(t)
-	var output strings.Builder
-	defer log.SetOutput(log.Writer())
-	log.SetOutput(&output)
-	noError(t, migrations.Up(t.Context(), openPool(t, withSetting(config, "search_path", "a,public"))))
-	if !strings.Contains(output.String(), "WARN idempotency: migrate up: ambiguous search path") {
-		t.Errorf("got log %q, want a warning", output.String())
-	}
+	assertAmbiguous(t, openPool(t, withSetting(config, "search_path", `"\$user", missing, public`)), "missing")
 }
 
 // The server skips a missing schema, so the tenant would get the table in public.
@@ -157,66 +153,54 @@ func TestSchemaPerTenantAcceptsANameThatTheServerTruncates(t *testing.T) {
 	}
 }
 
-// These methods cannot tell a new tenant from an existing installation, so they must neither fail nor stay silent.
-func TestGeneratedSQLThatHidesKeysIsReported(t *testing.T) {
+// The checks that have no such option must know that the tenant's table is meant to hide the one in public.
+func TestATenantsTableMayHideOtherKeys(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
-	for _, method := range []string{"Export", "SQL"} {
+	for method, migrate := range migrationMethods {
 		t.Run(method, func(t *testing.T) {
 			t.Parallel()
 			config, admin := installedInPublic(t)
-			exec(t, admin, "CREATE SCHEMA app", "DROP INDEX idx_idempotency_keys_incomplete") // The script would adopt a complete table.
-			config = withSetting(config, "search_path", "app,public")
-			var notices string
-			config.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) { notices += notice.Message }
-			pool := openPool(t, config)
-			noError(t, migrationMethods[method](t, pool))
-			assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "app public")
-			assertWarns(t, pool, "hides the keys in", "public.idempotency_keys", "--schema-per-tenant")
-			if method == "SQL" && !strings.Contains(notices, "in schema app hides the keys") {
-				t.Errorf("got the notices %q, want a warning about the hidden keys", notices)
-			}
+			exec(t, admin, "CREATE SCHEMA acme")
+			pool := openPool(t, withSetting(config, "search_path", "acme,public"))
+			noError(t, migrate(t, pool, migrations.WithSchemaPerTenant()))
+			assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "acme public")
+			noError(t, checkSchema(t, pool, ""))
+			noError(t, migrations.Validate(t.Context(), pool))
 		})
 	}
 }
 
-func TestExportedFilesMayHideAnEmptyTable(t *testing.T) {
-	t.Parallel()
-	config, admin := installedInPublic(t)
-	exec(t, admin, "CREATE SCHEMA a", "DELETE FROM idempotency_keys")
-	pool := openPool(t, withSetting(config, "search_path", "a,public"))
-	noError(t, migrationMethods["Export"](t, pool))
-	assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "a public")
-	assertNoWarning(t, pool)
-}
-
-func TestScriptReportsATableInALaterSchema(t *testing.T) {
-	t.Parallel()
-	config, admin := installedInPublic(t)
-	exec(t, admin, "CREATE SCHEMA a")
-	config = withSetting(config, "search_path", "a,public")
-	var warnings string
-	config.OnNotice = func(_ *pgconn.PgConn, notice *pgconn.Notice) {
-		if notice.SeverityUnlocalized == "WARNING" {
-			warnings += notice.Message
-		}
-	}
-	noError(t, migrationMethods["SQL"](t, openPool(t, config)))
-	assertEqual(t, "tables", queryLines(t, admin, schemasWithKeyTable), "public")
-	if !strings.Contains(warnings, "schema a has no table idempotency_keys of its own") {
-		t.Errorf("got warnings %q, want one about the shared table", warnings)
-	}
-}
-
-func TestHiddenKeysAreReported(t *testing.T) {
+// The files of FS cannot tell a new tenant from an existing installation.
+func TestATableThatHidesKeysIsRefused(t *testing.T) {
 	t.Parallel()
 	config, admin := installedInPublic(t)
 	exec(t, admin, "CREATE SCHEMA app")
 	pool := openPool(t, withSetting(config, "search_path", "app,public"))
 	_, err := gooseProvider(t, pool, migrations.FS, "app.idempotency_goose_version").Up(t.Context())
 	noError(t, err)
-	assertWarns(t, pool, "ambiguous search path", "hides the keys in", "public.idempotency_keys")
+	assertAmbiguous(t, pool, "hides the keys in", "public.idempotency_keys")
 
-	exec(t, admin, "ALTER TABLE public.idempotency_keys DROP COLUMN payload_digest") // Now it is the application's own table.
+	exec(t, admin, "DELETE FROM public.idempotency_keys")
 	assertNoWarning(t, pool)
+
+	exec(t, admin, insertKey, "ALTER TABLE public.idempotency_keys DROP COLUMN payload_digest") // Now it is the application's own table.
+	assertNoWarning(t, pool)
+}
+
+func TestMigratingAnExistingTenantKeepsItsComment(t *testing.T) {
+	t.Parallel()
+	config, admin := installedInPublic(t)
+	exec(t, admin, "CREATE SCHEMA acme")
+	pool := openPool(t, withSetting(config, "search_path", "acme,public"))
+	noError(t, migrations.Up(t.Context(), pool, migrations.WithTable("acme.idempotency_keys")))
+	exec(t, pool, "COMMENT ON TABLE idempotency_keys IS 'Owned by billing.'")
+	assertAmbiguous(t, pool, "hides the keys in")
+
+	for range 2 {
+		assertNoWarning(t, pool, migrations.WithSchemaPerTenant())
+	}
+	noError(t, checkSchema(t, pool, ""))
+	comment := queryLines(t, pool, "SELECT obj_description('idempotency_keys'::regclass, 'pg_class')")
+	assertEqual(t, "comment", comment, "Owned by billing. Has the idempotency keys of one tenant.")
 }

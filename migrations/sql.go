@@ -16,8 +16,7 @@ var FS embed.FS
 //
 // The script has the same result as [Up]. It creates the version table and records the migrations, so a later Up by
 // another role has nothing to do. It changes nothing on a table that is already migrated, and it is serialized with
-// concurrent calls of Up. Unlike Up, it cannot inspect the database first: run [Warnings] afterwards, and use
-// [WithSchemaPerTenant] or specify a schema if the search path has several.
+// concurrent calls of Up. Unlike Up, it does not validate the table: run [Warnings] afterwards.
 //
 // A transaction cannot build an index concurrently, so an upgraded table of more than 8 MB still lacks its index on
 // expires_at afterwards, and such an inbox its indexes for ordering keys. [Warnings] returns the statements to run.

@@ -39,11 +39,8 @@ type target struct {
 	// indexPrefix begins the name of each index. It keeps its value if the backend resolves the table's schema.
 	indexPrefix string
 
-	// schemaPerTenant is set by [WithSchemaPerTenant].
+	// schemaPerTenant is set by [WithSchemaPerTenant], unless the table's name has a schema.
 	schemaPerTenant bool
-
-	// ambiguousSchema reports that the options do not determine which schema of the search path has the table.
-	ambiguousSchema bool
 
 	// partitions is the requested number of hash partitions, or 0 for an ordinary table.
 	partitions int
@@ -89,8 +86,7 @@ func newTarget(o options) (*target, error) {
 		dialect:         dialect,
 		indexPrefix:     table.IndexPrefix(),
 		partitions:      o.partitions,
-		schemaPerTenant: o.schemaPerTenant,
-		ambiguousSchema: table.Schema == "" && !o.schemaPerTenant,
+		schemaPerTenant: o.schemaPerTenant && table.Schema == "",
 	}
 	t.backend, err = backends[dialect](t)
 	if err != nil {

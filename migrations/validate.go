@@ -18,8 +18,8 @@ import (
 //   - is partitioned by anything but hash;
 //   - has rules, triggers, child tables or other unique indexes that could cause either problem.
 //
-// The table is resolved as it is for a claim: through the search path, unless its name has a schema. With
-// [WithSchemaPerTenant], it must be in the first schema of the path.
+// Unless its name has a schema, the table must be in the first schema of PostgreSQL's search path. It may hide the keys of a
+// later schema only with [WithSchemaPerTenant].
 //
 // With [WithInbox], it also returns an error if the inbox table is missing, could lose a message, or is not in the schema
 // of the idempotency_keys table.
@@ -39,9 +39,6 @@ func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 
 // Warnings runs [Validate], and then lists the missing parts of the schema that are not required for deliveries:
 // indexes and the failures table. Each warning includes its fix.
-//
-// On PostgreSQL, a warning that begins with "ambiguous search path" means that the table is not in the first schema of
-// the path, or hides the keys of a table in a later one. Pass [WithSchemaPerTenant], or a schema in [WithTable].
 func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
 	o := newOptions(opts)
@@ -63,13 +60,6 @@ func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []strin
 		}
 		warnings = append(warnings, inboxWarnings...)
 	}
-	location, err := t.backend.locationWarning(ctx, db)
-	if err != nil {
-		return nil, err
-	}
-	if location != "" {
-		warnings = append(warnings, location)
-	}
 	return warnings, nil
 }
 
@@ -78,6 +68,9 @@ func (t *target) validate(ctx context.Context, db *sql.DB, o options) error {
 		return err
 	}
 	if err := t.checkNameConflict(ctx, db); err != nil {
+		return err
+	}
+	if err := t.backend.checkSearchPath(ctx, db); err != nil {
 		return err
 	}
 	err := t.backend.checkSchema(ctx, db)

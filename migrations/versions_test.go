@@ -22,13 +22,13 @@ func TestVersionTable(t *testing.T) {
 		"logical replication copies no sequence": {
 			tamper: `DELETE FROM idempotency_goose_version WHERE version_id >= 2;
 			SELECT setval(pg_get_serial_sequence('idempotency_goose_version', 'id'), 1, false)`,
-			wantVersions: "0\n1\n2\n3",
+			wantVersions: "0\n1\n2\n3\n4",
 		},
-		"emptied": {tamper: "DELETE FROM idempotency_goose_version", wantVersions: "0\n1\n2\n3"},
-		"dropped": {tamper: "DROP TABLE idempotency_goose_version", wantVersions: "0\n1\n2\n3"},
+		"emptied": {tamper: "DELETE FROM idempotency_goose_version", wantVersions: "0\n1\n2\n3\n4"},
+		"dropped": {tamper: "DROP TABLE idempotency_goose_version", wantVersions: "0\n1\n2\n3\n4"},
 		"a later version": {
 			tamper:       "INSERT INTO idempotency_goose_version (version_id, is_applied) VALUES (99, true)",
-			wantVersions: "0\n1\n2\n3\n99",
+			wantVersions: "0\n1\n2\n3\n4\n99",
 			wantDownErr:  "newer version of this library",
 		},
 	} {
@@ -145,5 +145,5 @@ func TestDeliveriesContinueWhileUpBuildsAnIndex(t *testing.T) {
 	noError(t, handler.Rollback())
 	noError(t, migrations.Up(t.Context(), pool))
 	assertEqual(t, "valid", queryLines(t, pool, valid), "true")
-	assertEqual(t, "version with the index", queryLines(t, pool, newest), "3")
+	assertEqual(t, "version with the index", queryLines(t, pool, newest), "4")
 }

@@ -5,8 +5,8 @@ import (
 	"database/sql"
 	"fmt"
 	"io/fs"
-	"log/slog"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -253,8 +253,9 @@ func TestInboxIsCreatedInTheSchemaOfTheKeys(t *testing.T) {
 	public := newInstallation(t)
 	public.exec("CREATE SCHEMA app")
 	app := openInstallation(t, withParameter(public.dsn, "search_path", "app,public"))
-	assertMentions(t, app.script().up(), "the inbox must be in the schema of idempotency_keys")
-	requireNoError(t, app.library().up(migrations.WithLogger(slog.New(slog.DiscardHandler))))
+	assertMentions(t, app.script().up(), "ambiguous search path")
+	assertMentions(t, app.library().up(), "ambiguous search path")
+	requireNoError(t, app.library().up(migrations.WithTable("public.idempotency_keys")))
 	public.assertComplete()
 	public.assertCount("app.idempotency_keys_inbox", -1)
 }
@@ -297,14 +298,14 @@ func TestMigrationsWithoutTheOptionIgnoreTheInbox(t *testing.T) {
 	})
 }
 
-func TestFilesWithoutTheOptionDoNotMentionTheInbox(t *testing.T) {
+func TestFilesWithoutTheOptionDoNotCreateTheInbox(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	_, err := migrations.Export(dir)
 	requireNoError(t, err)
 	script, err := migrations.SQL()
 	requireNoError(t, err)
-	texts := []string{script}
+	texts := regexp.MustCompile(`CREATE .*`).FindAllString(script, -1) // The script also revokes access to an existing inbox.
 	for _, files := range []fs.FS{migrations.FS, os.DirFS(dir)} {
 		requireNoError(t, fs.WalkDir(files, ".", func(path string, _ fs.DirEntry, err error) error {
 			texts = append(texts, path)

@@ -197,10 +197,11 @@ func TestExportsAfterTheSingleMigrationAddOnlyWhatIsMissing(t *testing.T) {
 func TestExportNewContinuesAnExistingHistory(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	history := requireExport(t, 3, migrations.Export, dir)
-	requireNoError(t, os.Remove(history[1]))
-	requireNoError(t, os.Remove(history[2]))
-	requireExport(t, 2, migrations.ExportNew, dir)
+	history := requireExport(t, 4, migrations.Export, dir)
+	for _, later := range history[1:] {
+		requireNoError(t, os.Remove(later))
+	}
+	requireExport(t, 3, migrations.ExportNew, dir)
 }
 
 func TestSingleMigrationOnCitus(t *testing.T) {

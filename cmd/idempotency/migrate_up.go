@@ -122,7 +122,7 @@ func (m *migrator) printOutcome(command *cobra.Command, pool *sql.DB) (complete 
 		return false, err
 	}
 	printWarnings(command, warnings)
-	return complete && !slices.ContainsFunc(warnings, isAboutMissingPart), nil
+	return complete && len(warnings) == 0, nil
 }
 
 // migrationLog is a slog.Handler that prints the messages of migrations.Up as they occur. They have no attributes.
@@ -134,8 +134,6 @@ func (l migrationLog) WithGroup(string) slog.Handler          { return l }
 
 func (l migrationLog) Handle(_ context.Context, record slog.Record) error {
 	message := strings.TrimPrefix(record.Message, "idempotency: migrate up: ")
-	if !strings.HasPrefix(message, ambiguousSearchPath) { // migrations.Warnings repeats that one.
-		printNotes(l.command, "warning: "+sanitize.Line(message))
-	}
+	printNotes(l.command, "warning: "+sanitize.Line(message))
 	return nil
 }

@@ -46,6 +46,9 @@ func (s *Subtx) seesForeignTenant() bool {
 // watchSettings must be called before a statement of s is sent. It returns an error if the statement must not run.
 func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mode access) error {
 	t := s.t
+	if watcher, watches := t.Dialect.(store.SettingsWatcher); watches {
+		watcher.WatchSettings(query, args)
+	}
 	names := s.changedSettings(query, args)
 	if err := s.saveSettings(ctx, names); err != nil {
 		return err

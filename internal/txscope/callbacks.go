@@ -17,6 +17,9 @@ type Router struct {
 	// KeyModel is the model of the idempotency_keys table.
 	KeyModel reflect.Type
 
+	// Dialect describes the database.
+	Dialect store.Dialect
+
 	// RejectionError returns the public error for a rejected statement of the handler that held key.
 	RejectionError func(key store.Key, operation, table, reason string) error
 }
@@ -133,7 +136,7 @@ func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPo
 }
 
 // needsRouting reports whether the process is not [Idle], or a failed handler may have left goroutines behind. If not,
-// statements are not inspected.
+// statements are not routed.
 func needsRouting() bool { return !Idle() || sharedtx.HasOrphans() }
 
 // beforeAll returns the callback that runs before all others.
@@ -163,6 +166,9 @@ func (r Router) beforeSend(op operation) func(*gorm.DB) {
 	return func(db *gorm.DB) {
 		if db.DryRun {
 			return
+		}
+		if watcher, watches := r.Dialect.(store.SettingsWatcher); watches && db.Statement.SQL.Len() > 0 {
+			watcher.WatchSettings(db.Statement.SQL.String(), db.Statement.Vars)
 		}
 		if needsRouting() {
 			recordHookError(db)

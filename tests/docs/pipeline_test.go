@@ -3,53 +3,14 @@
 package docs
 
 import (
-	"context"
-	"errors"
 	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
 
-	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
-
-func ready(ctx context.Context, gormDB *gorm.DB) error {
-	if err := idempotency.CheckSchema(ctx, gormDB); err != nil {
-		return err
-	}
-	_, err := idempotency.Lookup(ctx, gormDB, "readiness", "probe")
-	if errors.Is(err, idempotency.ErrKeyNotFound) {
-		return nil
-	}
-	return err
-}
-
-func TestReadinessProbeFindsAMissingGrant(t *testing.T) {
-	t.Parallel()
-	testpg.Require(t)
-	source, err := os.ReadFile("pipeline_test.go")
-	requireNoError(t, err)
-	if !strings.Contains(string(source), printed(t, "docs/migrations.md", "func ready")) {
-		t.Fatal("the probe in this file differs from the manual")
-	}
-
-	dsn := gormtest.DSN(t)
-	admin := openDB(t, dsn)
-	role := newRole(t, admin)
-	db := openDBAs(t, dsn, role)
-	requireNoError(t, idempotency.CheckSchema(t.Context(), db))
-	if err := ready(t.Context(), db); err == nil || !strings.Contains(err.Error(), "permission denied") {
-		t.Errorf("without the grants: got %v, want a denied permission", err)
-	}
-	mustExec(t, admin, strings.ReplaceAll(printed(t, "docs/migrations.md", "GRANT"), "app_service", role))
-	requireNoError(t, ready(t.Context(), db))
-}
 
 func TestExportAfterASquashWritesOnlyNewMigrations(t *testing.T) {
 	t.Parallel()

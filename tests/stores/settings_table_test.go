@@ -121,7 +121,7 @@ var sessionSettings = []setting{
 }
 
 var namingSettings = []setting{
-	{field: "TablePrefix", value: "shop_"},
+	{field: "TablePrefix", value: "shop_", with: func(a *appSettings) { a.plugin.Table = "idempotency_keys" }},
 	{field: "SingularTable", value: true},
 	{field: "NameReplacer", value: strings.NewReplacer("Event", "Message", "At", "Time", "_at", "_time")},
 	{field: "NoLowerCase", value: true},

@@ -33,6 +33,7 @@ type appSettings struct {
 	t   *testing.T
 	dsn string
 
+	plugin      idempotency.Config
 	config      gorm.Config
 	session     gorm.Session
 	naming      schema.NamingStrategy
@@ -167,7 +168,7 @@ func (a *appSettings) check(b backend, s setting) {
 		observer: b.connect(t, a.dsn, idempotency.Config{}),
 	}
 	if len(db.Plugins) == 0 {
-		requireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+		requireNoError(t, db.Use(idempotency.New(testdb.Configure(a.plugin))))
 	}
 	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox()))
 

@@ -30,9 +30,19 @@ type settingChange struct {
 // SearchPathChange returns the longest lifetime of the changes that query makes to the search path. args are the values of
 // $1, $2 and so on. A change lasts for the session unless it is evidently local.
 func SearchPathChange(query string, args []any) Lifetime {
+	return longestChange(settingChanges(query, args), "search_path")
+}
+
+// RoleAndPathChanges is [SearchPathChange], and also returns the same for the role.
+func RoleAndPathChanges(query string, args []any) (role, searchPath Lifetime) {
+	changes := settingChanges(query, args)
+	return longestChange(changes, "role"), longestChange(changes, "search_path")
+}
+
+func longestChange(changes []settingChange, name string) Lifetime {
 	longest := Unchanged
-	for _, change := range settingChanges(query, args) {
-		if change.name != "search_path" {
+	for _, change := range changes {
+		if change.name != name {
 			continue
 		}
 		if !change.isLocal {

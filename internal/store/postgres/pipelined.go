@@ -75,7 +75,7 @@ func (t *pipelinedTx) Find(key store.Key) (*store.Row, error) {
 // Commit implements store.Tx. The UPDATE is sent with COMMIT, before its row count can be checked. It is therefore
 // written to fail unless it changes exactly one row.
 func (t *pipelinedTx) Commit(key store.Key, response store.Response) error {
-	if response.Status == 0 {
+	if response.Status == 0 || t.store.session.switchesRole.Load() {
 		return t.standaloneTx.Commit(key, response)
 	}
 	began := time.Now()
@@ -92,7 +92,7 @@ func (t *pipelinedTx) Commit(key store.Key, response store.Response) error {
 		return nil
 	}
 
-	t.executor.Trace(t.ctx, began, query, 0, err)
+	t.executor.Trace(t.ctx, began, query, 0, t.store.session.watchError(err))
 	commitFailed := t.commitSent && !errors.Is(err, pipehint.ErrLastStatement)
 	switch {
 	case commitFailed:

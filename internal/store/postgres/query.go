@@ -14,17 +14,33 @@ import (
 )
 
 // operationExecutor runs a statement, and names its operation in any error.
-type operationExecutor struct{ store.Executor }
+type operationExecutor struct {
+	store.Executor
+
+	// session is set if the application has had the transaction, and may have switched its role.
+	session *sessionHabits
+}
+
+// inApplicationTx returns the executor for a transaction that the application may have had.
+func (s *Store) inApplicationTx(e store.Executor) operationExecutor {
+	return operationExecutor{Executor: e, session: &s.session}
+}
 
 // Exec returns the number of rows that a statement changed.
-func (e operationExecutor) Exec(ctx context.Context, operation, query string, args ...any) (int64, error) {
-	rows, err := e.Executor.Exec(ctx, query, args...)
+func (e operationExecutor) Exec(ctx context.Context, operation, query string, args ...any) (rows int64, err error) {
+	err = e.session.outsideAPIRole(ctx, e.Executor, query, args, func(ctx context.Context, e store.Executor) error {
+		rows, err = e.Exec(ctx, query, args...)
+		return err
+	})
 	return rows, statementError(operation, err)
 }
 
 // Query calls scan for each row.
 func (e operationExecutor) Query(ctx context.Context, operation string, scan func(*sql.Rows) error, query string, args ...any) error {
-	return statementError(operation, e.Executor.Query(ctx, scan, query, args...))
+	err := e.session.outsideAPIRole(ctx, e.Executor, query, args, func(ctx context.Context, e store.Executor) error {
+		return e.Query(ctx, scan, query, args...)
+	})
+	return statementError(operation, err)
 }
 
 // opStoreResponse is the operation that follows the handler.
@@ -39,7 +55,7 @@ func statementError(operation string, err error) error {
 	case operation == opStoreResponse && (Dialect{}).IsTableInaccessible(err):
 		// The claim has just used the table, so the handler must have changed the session.
 		return fmt.Errorf("idempotency: %s: %w; if the handler changes the role or search_path, restore it before returning "+
-			"(RESET ROLE), or grant that role SELECT and UPDATE on the idempotency keys table", operation, err)
+			"(RESET ROLE), or grant that role SELECT and UPDATE on the idempotency keys table, unless an HTTP API uses it", operation, err)
 	case operation == opStoreResponse && (Dialect{}).IsTxAborted(err):
 		return fmt.Errorf("idempotency: %s: %w: %w", operation, store.ErrIgnoredFailure, err)
 	case isUndefinedTable(err):

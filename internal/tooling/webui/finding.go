@@ -11,6 +11,7 @@ import (
 
 // summaries has one sentence for each check. The overview shows it, and folds away the finding's own message.
 var summaries = map[string]string{
+	"api-access":         "Clients of the database's HTTP API may read responses and delete keys.",
 	"dead-letters":       "Dead letters are not processed until you retry them.",
 	"deleted-early":      "Keys were deleted before they expired, so duplicates are reprocessed.",
 	"failing-messages":   "A message that was received over an hour ago is still failing.",
