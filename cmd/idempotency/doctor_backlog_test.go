@@ -49,15 +49,15 @@ func TestDoctorWarnsAboutTheInbox(t *testing.T) {
 	})
 }
 
-func TestDoctorListsForbiddenTablesAsNotChecked(t *testing.T) {
+func TestDoctorFailsIfTheInboxIsForbidden(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
 		d.AddDeadLetters("github", 1, time.Hour)
 		d.AddFailures("github", 1, time.Hour)
-		runSteps(t, d.DSNOfReader("idempotency_keys"), []step{{"", "doctor", 0, "NOT CHECKED  inbox-table|NOT CHECKED  failures-table|denied"}})
+		runSteps(t, d.DSNOfReader("idempotency_keys"), []step{{"", "doctor", 2, "WARNING  inbox-table|NOT CHECKED  failures-table|denied"}})
 		runSteps(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_failures"), []step{
-			{"", "doctor --json", 0, `"check": "inbox-table"|"state": "unreadable"|"unresolved_failures": 1|"dead_letters": null`},
+			{"", "doctor --json", 2, `"healthy": false|"check": "inbox-table"|"state": "unreadable"|"unresolved_failures": 1|"dead_letters": null`},
 		})
 	}, testdb.Server)
 }

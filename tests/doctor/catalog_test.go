@@ -150,13 +150,13 @@ func TestDoctorAndValidateAgreeOnCitus(t *testing.T) {
 	wantAgreement(t, db, "inbox-schema")
 }
 
-func TestForbiddenTablesHaveNoFindings(t *testing.T) {
+func TestForbiddenInboxIsTheOnlyFindingAboutForbiddenTables(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
 		d.Exec(damages["failures index"].sql[d.DB.Name()])
 		d.Exec(alterInbox + "DROP COLUMN pauses")
-		wantChecks(t, testsql.Open(t, d.DSNOfReader("idempotency_keys")))
+		wantChecks(t, testsql.Open(t, d.DSNOfReader("idempotency_keys")), "inbox-table")
 	}, testdb.Server)
 }
 
@@ -168,7 +168,7 @@ func TestForbiddenColumnsAreNotMissing(t *testing.T) {
 		dsn := d.DSNOfReader("idempotency_keys")
 		user, _, _ := strings.Cut(dsn, "@")
 		d.Exec("GRANT SELECT (event_id, source, body_hash, run_at) ON idempotency_keys_inbox TO " + user + "@localhost")
-		wantChecks(t, testsql.Open(t, dsn))
+		wantChecks(t, testsql.Open(t, dsn), "inbox-table") // The counts need more columns.
 	}, testdb.MySQL)
 }
 
@@ -188,7 +188,7 @@ func TestHealthyTenantHasNoFindings(t *testing.T) {
 		d := backlogtest.New(t)
 		d.Exec("CREATE SCHEMA acme")
 		tenant := testsql.Open(t, d.DSN+"&search_path=acme,public")
-		wantChecks(t, tenant)
+		wantChecks(t, tenant, "schema") // It would share the keys in public.
 		perTenant := migrations.WithSchemaPerTenant()
 		for _, opts := range [][]migrations.Option{{perTenant}, {perTenant, migrations.WithInbox()}} {
 			if err := migrations.Up(t.Context(), poolOf(t, tenant), opts...); err != nil {
@@ -199,7 +199,7 @@ func TestHealthyTenantHasNoFindings(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
-func TestLockedInboxTableHasNoFindings(t *testing.T) {
+func TestLockedInboxTableIsReportedAsUnreadable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
@@ -219,8 +219,8 @@ func TestLockedInboxTableHasNoFindings(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		report, err := doctor.Inspect(ctx, reader)
-		if err != nil || ctx.Err() != nil || len(report.Findings) > 0 {
-			t.Errorf("got %+v, %v; want a report without findings before the deadline", report, err)
+		if err != nil || ctx.Err() != nil || len(report.Findings) != 1 || report.Findings[0].Check != "inbox-table" {
+			t.Errorf("got %+v, %v; want only the finding inbox-table, before the deadline", report, err)
 		}
 	}, testdb.Server)
 }
