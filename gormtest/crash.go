@@ -10,6 +10,8 @@ import (
 
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
+
+	"github.com/gorm-idempotency/idempotency"
 )
 
 // maxRequests limits the database requests of one delivery. More indicate a loop, or would make the test too slow.
@@ -29,7 +31,7 @@ const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 // crash uses a new event, which is then redelivered. Pings are not interrupted. The test passes if:
 //
 //   - a delivery writes before it reports success: it calls Idempotent or Do, or stores the event for a worker;
-//   - the interrupted delivery returned an error other than ErrSkip, or committed a key;
+//   - the interrupted delivery committed a key, or returned an error that is [idempotency.Retryable] and not ErrSkip;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
 //   - the events change a row or store a response with Respond, or [WithoutRows] is set;
 //   - the event changed as many rows as an event without a crash, both inside and outside the handler's transaction.
@@ -57,7 +59,6 @@ const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 //     as a status update or Inbox.Add. It misses such a write on a second pool. It also misses one after the commit, if
 //     your code ignores the write's error and a redelivery repeats the write.
 //   - It misses a write to another database, and a late goroutine's write with tx or the delivery's context, which has ended.
-//   - It expects a retry after every error but ErrSkip, even after one from Permanent.
 //   - An update that sets only a timestamp, as Association's Append does, changes no row within the same millisecond or
 //     second. The test then fails at random: pass that table to [WithExempt].
 //   - Only the writes that event 1 makes are tested, and not those that only event 0 makes. The log names any table
@@ -235,6 +236,11 @@ func (c *crashTest) checkRecovery(event int, location, response string, err erro
 	if isSkip(err) && !committed { // The retry was not skipped, so the crash has caused the skip.
 		c.t.Fatalf("gormtest: event %d was acknowledged with ErrSkip but not committed when the connection broke %s\n"+
 			"return the database's error, and skip only after a specific one, such as gorm.ErrRecordNotFound", event, location)
+	}
+	wouldBeDropped := idempotency.Decide(err) == idempotency.DeadLetter
+	if wouldBeDropped && changes.claims() < c.baseline.claims() {
+		c.t.Fatalf("gormtest: event %d got an error that is not Retryable, but was not committed, when the connection broke %s: %v\n"+
+			"a queue would not deliver it again: return the database's error, and use Permanent only after a specific one", event, location, err)
 	}
 	if succeeded {
 		c.requireSameResponse(event, response, retryResponse)

@@ -45,14 +45,19 @@ func TestCrashPointsFailsASkipThatLosesTheEvent(t *testing.T) {
 	})
 }
 
-// Only Serve shows CrashPoints that the endpoint has acknowledged the error.
-func TestCrashPointsFindsAPermanentErrorOnlyWithServe(t *testing.T) {
+func TestCrashPointsFailsAPermanentErrorThatLosesTheEvent(t *testing.T) {
 	t.Parallel()
 	deliver := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
 		if err := readWallet(db); err != nil {
 			return nil, idempotency.Permanent(err)
 		}
 		return creditsInHandler(ctx, db, event)
+	}
+	afterAnotherCall := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		if _, err := idempotency.Do(db, "audit", fmt.Sprint(event), nil, noopHandler); err != nil {
+			return nil, err
+		}
+		return deliver(ctx, db, event)
 	}
 	endpoint := func(db *gorm.DB) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -67,8 +72,26 @@ func TestCrashPointsFindsAPermanentErrorOnlyWithServe(t *testing.T) {
 		return httptest.NewRequest(http.MethodPost, fmt.Sprint("/?", event), nil)
 	}
 	testdb.Each(t, func(t *testing.T) {
-		runCrashPoints(t, deliver).assertPassed(t)
+		const want = "not Retryable, but was not committed, when the connection broke .* SELECT .*wallets"
+		runCrashPoints(t, deliver).assertFailure(t, want)
+		runCrashPoints(t, afterAnotherCall).assertFailure(t, want)
 		runCrashPoints(t, gormtest.Serve(endpoint, request)).assertFailure(t, "acknowledged but not committed")
+	})
+}
+
+// The call overrules Permanent in a handler. After the commit, it loses nothing.
+func TestCrashPointsPassesAHarmlessPermanentError(t *testing.T) {
+	t.Parallel()
+	inTheHandler := inHandler(func(tx *gorm.DB) error { return idempotency.Permanent(atomicAdd(tx)) })
+	afterTheCommit := func(ctx context.Context, db *gorm.DB, event int) (any, error) {
+		if _, err := creditsInHandler(ctx, db, event); err != nil {
+			return nil, err
+		}
+		return nil, idempotency.Permanent(readWallet(db))
+	}
+	testdb.Each(t, func(t *testing.T) {
+		runCrashPoints(t, inTheHandler).assertPassed(t)
+		runCrashPoints(t, afterTheCommit).assertPassed(t)
 	})
 }
 
