@@ -71,9 +71,14 @@ func (t *Template) endsInEmptyValue() bool {
 }
 
 // Copy creates a database, checks that [Template.DSN] leads to it, and returns its name.
-func (t *Template) Copy() (string, error) {
+func (t *Template) Copy() (string, error) { return t.copyOf(t.name) }
+
+// Empty is [Template.Copy] for a database without any tables.
+func (t *Template) Empty() (string, error) { return t.copyOf("template0") }
+
+func (t *Template) copyOf(original string) (string, error) {
 	name := newDatabaseName()
-	if err := t.exec("CREATE DATABASE " + name + " TEMPLATE " + t.name + t.copyStrategy); err != nil {
+	if err := t.exec("CREATE DATABASE " + name + " TEMPLATE " + original + t.copyStrategy); err != nil {
 		return "", err
 	}
 	if err := t.verify(name); err != nil {
