@@ -30,15 +30,20 @@ type conciseMock struct {
 	transactions *openTransactions
 }
 
-// ExpectationsWereMet returns an error if an expectation is unmet. Its one line says what the mock received instead.
+// ExpectationsWereMet returns an error if a statement was unexpected, or an expectation is unmet. Its one line says
+// what the mock received, and what it wanted.
 func (m conciseMock) ExpectationsWereMet() error {
 	m.transactions.awaitRollbacks()
-	return m.mismatches.unmet()
+	if mismatch := m.mismatches.first(); mismatch != nil {
+		return mismatch
+	}
+	return nil
 }
 
 // NewMock returns a handle on a mock with the PostgreSQL dialector, for a unit test that needs no database. The plugin
-// is registered, and calls do not wait for a key that is in flight. Expectations are matched in order, and one that is
-// unmet when the test ends fails it, with one line that says what the mock received instead.
+// is registered, and calls do not wait for a key that is in flight. Expectations are matched in order. A statement that
+// nothing expects fails the test, whatever the code does with its error. So does an expectation that is unmet when the test
+// ends. One line says what the mock received, and what it wanted.
 //
 // In that line, "the completion" is the statement that stores the response. If the mock got the completion but wants
 // COMMIT, add [ExpectedHandler.Responds].

@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"database/sql/driver"
-	"errors"
 
 	"github.com/DATA-DOG/go-sqlmock"
 )
@@ -102,9 +101,6 @@ func (c *mockConn) BeginTx(ctx context.Context, options driver.TxOptions) (drive
 // Commit implements driver.Tx.
 func (c *mockConn) Commit() error {
 	defer c.transactions.end(c)
-	if c.tx != nil && c.tx.recovered {
-		c.mismatches.markIgnored(c.tx.rejection)
-	}
 	c.tx = nil
 	return c.check(c.sqlmockConn.Commit(), "COMMIT", nil)
 }
@@ -138,6 +134,16 @@ func (c *mockConn) QueryContext(ctx context.Context, query string, args []driver
 	return rows, c.check(err, query, args)
 }
 
+// PrepareContext implements driver.ConnPrepareContext.
+func (c *mockConn) PrepareContext(ctx context.Context, query string) (driver.Stmt, error) {
+	c.awaitOtherRollbacks()
+	prepared, err := c.sqlmockConn.PrepareContext(ctx, query)
+	if err != nil {
+		return nil, c.check(err, query, nil)
+	}
+	return mockStmt{Stmt: prepared, conn: c, query: query}, nil
+}
+
 func (c *mockConn) check(err error, query string, args []driver.NamedValue) error {
 	if err == nil {
 		return nil
@@ -146,9 +152,23 @@ func (c *mockConn) check(err error, query string, args []driver.NamedValue) erro
 	for i, arg := range args {
 		values[i] = arg.Value
 	}
-	err = c.mismatches.check(err, describeSQL(c.mismatches.tableOf(query), query, values))
-	if c.tx != nil && c.tx.rejection == nil {
-		errors.As(err, &c.tx.rejection)
-	}
-	return err
+	return c.mismatches.check(err, describeSQL(c.mismatches.tableOf(query), query, values))
+}
+
+// mockStmt is a prepared statement. It runs on its mockConn, so that a rejection is noticed.
+type mockStmt struct {
+	driver.Stmt
+
+	conn  *mockConn
+	query string
+}
+
+// ExecContext implements driver.StmtExecContext.
+func (s mockStmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
+	return s.conn.ExecContext(ctx, s.query, args)
+}
+
+// QueryContext implements driver.StmtQueryContext.
+func (s mockStmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
+	return s.conn.QueryContext(ctx, s.query, args)
 }
