@@ -67,7 +67,9 @@ func (t pgxTracer) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx
 	}
 	t.recorder.recordSQL(conn.PgConn().PID(), data.SQL)
 	if t.recorder.isClaim(data.SQL) {
-		return context.WithValue(ctx, claimContextKey{}, claimedKeyOf(data.Args))
+		key := claimedKeyOf(data.Args)
+		t.recorder.recordClaimAttempt(key)
+		return context.WithValue(ctx, claimContextKey{}, key)
 	}
 	return ctx
 }

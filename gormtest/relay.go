@@ -198,6 +198,10 @@ func (relayStmt) NumInput() int { return -1 }
 // ExecContext implements driver.StmtExecContext.
 func (s relayStmt) ExecContext(ctx context.Context, named []driver.NamedValue) (driver.Result, error) {
 	args := sqlArgs(named)
+	isClaim := s.conn.recorder.isClaim(s.query)
+	if isClaim {
+		s.conn.recorder.recordClaimAttempt(claimedKeyOf(args))
+	}
 	var result sql.Result
 	err := s.conn.send(s.query, func() (err error) {
 		result, err = s.conn.targetLocked().ExecContext(ctx, s.query, args...)
@@ -206,7 +210,7 @@ func (s relayStmt) ExecContext(ctx context.Context, named []driver.NamedValue) (
 	if err != nil {
 		return nil, err
 	}
-	if s.conn.recorder.isClaim(s.query) {
+	if isClaim {
 		inserted, _ := result.RowsAffected()
 		if inserted > 0 {
 			s.conn.recorder.recordClaim(s.conn.id, claimedKeyOf(args))
