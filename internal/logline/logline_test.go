@@ -6,6 +6,7 @@ import (
 	"log"
 	"strings"
 	"testing"
+	"unicode/utf8"
 
 	"gorm.io/gorm/logger"
 
@@ -58,5 +59,21 @@ func TestLineWithAPercentSignIsCompleteInMessageAndArgument(t *testing.T) {
 	logline.Warnf(t.Context(), &got, "event %d: %s", 7, "100% full")
 	if !strings.HasPrefix(got.message, "event 7: 100%% full") || fmt.Sprint(got.args...) != "event 7: 100% full" {
 		t.Errorf("got %q with the arguments %q, want the escaped line and the exact one", got.message, got.args)
+	}
+}
+
+func TestLongLineKeepsItsBeginningAndItsAdvice(t *testing.T) {
+	t.Parallel()
+	for padding := range utf8.UTFMax { // Each cut falls on each byte of a character.
+		var got lastWarning
+		pad := strings.Repeat("x", padding)
+		logline.Warnf(t.Context(), &got, "event 7 failed: %s; retry it", pad+strings.Repeat("😀", 1<<18)+pad)
+		if len(got.message) > 9000 || !utf8.ValidString(got.message) {
+			t.Fatalf("got %d bytes, want about 8 KiB of valid UTF-8", len(got.message))
+		}
+		hasBothEnds := strings.HasPrefix(got.message, "event 7 failed: "+pad+"😀") && strings.HasSuffix(got.message, "😀"+pad+"; retry it")
+		if !hasBothEnds || !strings.Contains(got.message, " bytes omitted]") {
+			t.Errorf("got %q, want both ends around a mark", got.message)
+		}
 	}
 }
