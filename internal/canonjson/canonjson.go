@@ -14,9 +14,9 @@ import (
 	"unicode/utf8"
 )
 
-// maxDepth is the maximum nesting depth of arrays and objects. Real payloads need a few dozen levels. Stored digests
+// MaxDepth is the maximum nesting depth of arrays and objects. Real payloads need a few dozen levels. Stored digests
 // depend on this limit, so it must not change.
-const maxDepth = 512
+const MaxDepth = 512
 
 // token is a member name or a value.
 type token struct {
@@ -49,7 +49,7 @@ func tokenize(body []byte) ([]token, error) {
 			open = open[:len(open)-1]
 			continue
 		case '[', '{':
-			if len(open) == maxDepth {
+			if len(open) == MaxDepth {
 				return nil, errors.New("canonjson: nested too deeply")
 			}
 			open = append(open, len(tokens))
