@@ -30,6 +30,9 @@ var columnTypes = map[string]string{
 // ConfigureModel implements store.Store.
 func (*Store) ConfigureModel(_ *gorm.DB, model *schema.Schema) {
 	sqlbase.SetColumnTypes(model, columnTypes)
+	for _, column := range []string{"claimed_at", "completed_at", "expires_at"} {
+		storeInUTC(model.FieldsByDBName[column])
+	}
 }
 
 // Catalog implements store.Store.
