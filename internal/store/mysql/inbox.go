@@ -192,13 +192,24 @@ const (
 // checkPacketLimit rejects a payload that may not fit into a packet. The server would close the connection, which looks
 // like an outage and rolls back the caller's transaction.
 func (i inbox) checkPacketLimit(ctx context.Context, e store.Executor, payload store.Payload) error {
-	size := messageOverhead + escapedSize(payload.Header) + escapedSize(payload.Body)
-	if size <= smallestPacket {
+	size := messageOverhead + len(payload.Header) + len(payload.Body)
+	escapedSize := size + countEscapes(payload.Header) + countEscapes(payload.Body)
+	if escapedSize <= smallestPacket {
 		return nil
 	}
 	var limit int
 	if err := e.Query(ctx, func(rows *sql.Rows) error { return rows.Scan(&limit) }, PacketLimitQuery); err != nil {
 		return i.WrapError("read max_allowed_packet", err)
+	}
+	if escapedSize <= limit {
+		return nil
+	}
+	probed, err := probeDriver(ctx, e)
+	if err != nil {
+		return i.WrapError("check the driver", err)
+	}
+	if probed.interpolates {
+		size = escapedSize
 	}
 	if size > limit {
 		return fmt.Errorf("%w: it needs up to %d bytes, and the server's max_allowed_packet is %d; raise that limit",
@@ -207,11 +218,10 @@ func (i inbox) checkPacketLimit(ctx context.Context, e store.Executor, payload s
 	return nil
 }
 
-// escapedSize returns the length of data in a string literal, which is how the driver sends it with interpolateParams.
-func escapedSize(data []byte) int {
-	size := len(data)
+// countEscapes returns the bytes that a string literal adds to data. That is how the driver sends it with interpolateParams.
+func countEscapes(data []byte) (count int) {
 	for _, escaped := range []byte("\x00\n\r\x1a'\"\\") {
-		size += bytes.Count(data, []byte{escaped})
+		count += bytes.Count(data, []byte{escaped})
 	}
-	return size
+	return count
 }

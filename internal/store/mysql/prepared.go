@@ -96,6 +96,27 @@ func interpolatesParams(ctx context.Context, pool *sql.DB) (bool, error) {
 	return true, err
 }
 
+// driverProbe is the result of probeDriver.
+type driverProbe struct {
+	interpolates bool
+	isMariaDB    bool
+}
+
+// probeDriver is interpolatesParams for a transaction, or a wrapped driver. It asks the server, which names a column after the
+// text that it has received. e must not inline arguments.
+func probeDriver(ctx context.Context, e store.Executor) (probed driverProbe, err error) {
+	scan := func(rows *sql.Rows) error {
+		names, err := rows.Columns()
+		if err != nil {
+			return err
+		}
+		probed.interpolates = names[0] == "7"
+		return rows.Scan(new(any), &probed.isMariaDB)
+	}
+	err = e.Query(ctx, scan, "SELECT ?, 0 /*M! + 1*/", 7)
+	return probed, err
+}
+
 // storeResponse completes the claimed key with a response. It uses the pool's prepared UPDATE if there is one.
 func (t *tx) storeResponse(source string, response store.Response) error {
 	ordinaryUpdate := func() error {
