@@ -14,6 +14,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
@@ -50,6 +51,47 @@ func (c simulatedGaleraConn) PrepareContext(ctx context.Context, query string) (
 	return c.Prepare(strings.Replace(query, "SELECT CASE\n", "SELECT CASE WHEN TRUE THEN 'galera'\n", 1))
 }
 
+func openSimulatedGalera(t *testing.T, dsn string) *gorm.DB {
+	t.Helper()
+	connector, err := client.MySQLDriver{}.OpenConnector(dsn)
+	requireNoError(t, err)
+	pool := sql.OpenDB(&simulatedGalera{Connector: connector})
+	t.Cleanup(func() { pool.Close() })
+	db, err := gorm.Open(testdb.Of(t).PoolDialector(pool), &gorm.Config{Logger: logger.Discard})
+	requireNoError(t, err)
+	requireNoError(t, db.Use(newPlugin()))
+	if !strings.Contains(queryValue[string](t, db, "SELECT VERSION()"), "MariaDB") {
+		t.Skip("only MariaDB hides a rollback")
+	}
+	return db
+}
+
+func TestPreparingCallerIsRejectedOnGalera(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openSimulatedGalera(t, testdb.Of(t).InboxDSN(t))
+		in, err := inbox.New(db, inbox.Config{})
+		requireNoError(t, err)
+		requireNoError(t, viaDo(db, "stored", func(*gorm.DB) error { return nil }))
+
+		tx := db.Begin()
+		defer tx.Rollback()
+		for name, err := range map[string]error{
+			"Do":      viaDo(tx, "e", writeOrder),
+			"DoBatch": entryPoints["DoBatch"](tx, "e", writeOrder),
+			"Add":     in.Add(tx, inbox.Message{Source: "s", ID: "e"}),
+			"Forget":  idempotency.Forget(t.Context(), tx, "s", "stored"),
+		} {
+			if !errors.Is(err, idempotency.ErrUnsupported) || !strings.Contains(err.Error(), "interpolateParams=true") {
+				t.Errorf("%s: got %v, want ErrUnsupported with the remedy", name, err)
+			}
+		}
+		_, err = idempotency.Replay(tx, "s", "stored", nil)
+		requireNoError(t, err)
+		requireNoError(t, tx.Commit().Error)
+	}, testdb.MySQL)
+}
+
 func TestHiddenRollbackIsAConflict(t *testing.T) {
 	t.Parallel()
 	testHiddenRollback(t, 0, func(tx *gorm.DB) error {
@@ -68,17 +110,11 @@ func TestRollbackHiddenByAWriteIsAConflict(t *testing.T) {
 // testHiddenRollback sends a contested statement between two writes. inserted is the number of orders that it adds.
 func testHiddenRollback(t *testing.T, inserted int64, send func(tx *gorm.DB) error) {
 	eachEntryPoint(t, func(t *testing.T, enter entryPoint) {
-		dsn, observer := newOrdersDatabase(t)
-		if !strings.Contains(queryValue[string](t, observer, "SELECT VERSION()"), "MariaDB") {
-			t.Skip("only MariaDB's queries are checked")
+		if strings.HasSuffix(t.Name(), "/joined") {
+			t.Skip("see TestPreparingCallerIsRejectedOnGalera")
 		}
-		connector, err := client.MySQLDriver{}.OpenConnector(dsn)
-		requireNoError(t, err)
-		pool := sql.OpenDB(&simulatedGalera{Connector: connector})
-		defer pool.Close()
-		db, err := gorm.Open(testdb.Of(t).PoolDialector(pool), &gorm.Config{Logger: logger.Discard})
-		requireNoError(t, err)
-		requireNoError(t, db.Use(newPlugin()))
+		dsn, observer := newOrdersDatabase(t)
+		db := openSimulatedGalera(t, dsn)
 
 		var results []error
 		handler := func(tx *gorm.DB) error {

@@ -46,10 +46,6 @@ type QueryGuard interface {
 	// GuardQuery returns where to send a statement that has arguments, so that such a rollback of tx becomes a conflict.
 	// It does no I/O for a pool that is not affected.
 	GuardQuery(ctx context.Context, pool, tx gorm.ConnPool, query string) (QueryTarget, error)
-
-	// UnguardedWarning returns a warning if db is in the application's own transaction, whose queries the library does not
-	// see, and they are known to be affected. It does so once per pool, and otherwise returns "". It does no I/O.
-	UnguardedWarning(pool gorm.ConnPool, db *gorm.DB) string
 }
 
 // QueryTarget is where one statement is sent, once. Finish must follow, before the connection's next statement.

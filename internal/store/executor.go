@@ -24,6 +24,9 @@ type Executor struct {
 	// Pool is the pool that Conn belongs to, from which a store can tell the driver. It may be nil.
 	Pool gorm.ConnPool
 
+	// PrepareStmt reports that Conn is the transaction of a handle with GORM's setting of that name. The Executor bypasses it.
+	PrepareStmt bool
+
 	// Guard checks the queries that have arguments. It may be nil.
 	Guard QueryGuard
 

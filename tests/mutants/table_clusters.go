@@ -36,6 +36,15 @@ var clusterMutants = []mutant{
 		databases: "mysql",
 	},
 	{
+		name:      "preparing-caller-is-accepted",
+		file:      "internal/store/mysql/galera.go",
+		old:       "return errCallerPrepares",
+		new:       "return nil",
+		pkg:       "tests",
+		tests:     []string{"TestPreparingCallerIsRejectedOnGalera"},
+		databases: "mysql",
+	},
+	{
 		name:  "shard-locks-stay-disabled",
 		file:  "internal/store/postgres/batch.go",
 		old:   `t.executor.Exec(t.ctx, "claim keys", restoreShardLocks)`,

@@ -25,10 +25,15 @@ import (
 // and checks that the transaction is still open before it runs. A later check would miss a stored function that writes.
 //
 // The queries of a handler, and of a joined claim, get here through package sharedtx. The library's other queries get here
-// through guarded.
+// through guarded. The application's queries in its own transaction never get here, so checkCallerTx keeps keys and messages
+// out of a transaction that prepares them.
 
 // errHiddenRollback takes the place of the error that the server has dropped.
 var errHiddenRollback = asConflict(errors.New("idempotency: the transaction ended while the server prepared a query"))
+
+var errCallerPrepares = store.Unsupported("on Galera, a prepared statement in your own transaction can make COMMIT silently lose " +
+	"the earlier writes; add interpolateParams=true to the DSN and turn GORM's PrepareStmt off, or call Do outside the transaction " +
+	"and write in its handler: see docs/reference/scale-out.md#your-own-transactions-on-galera")
 
 // poolKind is how far a pool is affected.
 type poolKind int
@@ -40,11 +45,8 @@ const (
 	preparingGalera              // The driver prepares each statement that has arguments.
 )
 
-// These facts do not depend on a table, so the stores of all plugins and inboxes share them.
-var (
-	poolKinds   poolmap.Map[poolKind]
-	warnedPools poolmap.Map[bool]
-)
+// poolKinds does not depend on a table, so the stores of all plugins and inboxes share it.
+var poolKinds poolmap.Map[poolKind]
 
 func kindOf(pool gorm.ConnPool) poolKind {
 	if !isComparable(pool) {
@@ -119,16 +121,35 @@ func isUnsharedTx(conn gorm.ConnPool) bool {
 	return gormconn.InTransaction(conn) && sharedtx.SubtxOf(conn) == nil
 }
 
-// guardedInCallerTx is guarded for an operation without a claim, such as adding a message. It leaves e unchanged unless that
-// has a Pool, and is in the application's transaction on Galera.
+// checkCallerTx rejects a write in the application's own transaction, if that prepares its statements on Galera. The library
+// sees neither those statements nor the COMMIT, so it could not report that the write was lost.
+func checkCallerTx(pool gorm.ConnPool, prepareStmt bool) error {
+	kind := kindOf(pool)
+	if kind == preparingGalera || kind == interpolatingGalera && prepareStmt {
+		return errCallerPrepares
+	}
+	return nil
+}
+
+// checkJoinedWrite is checkCallerTx for an operation without a claim, such as adding a message. e may be in any transaction.
+func checkJoinedWrite(ctx context.Context, e store.Executor) error {
+	if !isInCallerTx(e) {
+		return nil
+	}
+	if err := inspectPool(ctx, e); err != nil {
+		return err
+	}
+	return checkCallerTx(e.Pool, e.PrepareStmt)
+}
+
+// guardedInCallerTx is guarded for a read without a claim. It leaves e unchanged unless that is in the application's transaction
+// on Galera.
 func guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, error) {
-	if !isComparable(e.Pool) || !isUnsharedTx(e.Conn) || mocked.Is(e.Pool) {
+	if !isInCallerTx(e) {
 		return e, nil
 	}
-	if kindOf(e.Pool) == unknownPool {
-		if err := inspectPool(ctx, e); err != nil {
-			return e, err
-		}
+	if err := inspectPool(ctx, e); err != nil {
+		return e, err
 	}
 	if kindOf(e.Pool) != preparingGalera {
 		return e, nil
@@ -136,8 +157,16 @@ func guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, e
 	return guarded(e), nil
 }
 
+// isInCallerTx reports whether e is in a transaction that the application has begun, and has a Pool that can be inspected.
+func isInCallerTx(e store.Executor) bool {
+	return isComparable(e.Pool) && isUnsharedTx(e.Conn) && !mocked.Is(e.Pool)
+}
+
 // inspectPool takes the place of the schema check in a process that has not claimed a key, and may never do so.
 func inspectPool(ctx context.Context, e store.Executor) error {
+	if kindOf(e.Pool) != unknownPool {
+		return nil
+	}
 	var value string
 	scan := func(rows *sql.Rows) error { return rows.Scan(new(string), &value) }
 	_, err := store.ScanRows(ctx, e.Conn, scan, "SHOW VARIABLES LIKE 'wsrep_on'")
@@ -154,7 +183,8 @@ func inspectPool(ctx context.Context, e store.Executor) error {
 
 	err = checkTxOpen(ctx, e.Conn)
 	if errors.Is(err, errHiddenRollback) {
-		return nil // The library has prepared nothing yet. DDL may have committed the transaction, as in a migration tool.
+		// The library has prepared nothing yet. DDL may have committed the transaction, as in a migration tool.
+		return recordGalera(ctx, e)
 	}
 	if err != nil {
 		return err
@@ -168,57 +198,33 @@ func recordPool(ctx context.Context, e store.Executor, cluster store.Cluster) er
 		poolKinds.Swap(e.Pool, unaffectedPool)
 		return nil
 	}
-	kind, err := inspectGalera(ctx, e)
-	if err != nil {
-		return wrapError("check the driver", err)
+	if err := recordGalera(ctx, e); err != nil {
+		return err
 	}
-	poolKinds.Swap(e.Pool, kind)
-	if kind != preparingGalera || !gormconn.InTransaction(e.Conn) {
+	if kindOf(e.Pool) != preparingGalera || !gormconn.InTransaction(e.Conn) {
 		return nil
 	}
 
 	// No query has been checked so far.
-	err = checkTxOpen(ctx, e.Conn)
+	err := checkTxOpen(ctx, e.Conn)
 	if subtx := sharedtx.SubtxOf(e.Conn); subtx != nil && errors.Is(err, errHiddenRollback) {
 		subtx.Transaction().Abort(err)
 	}
 	return err
 }
 
-// inspectGalera finds out whether the driver prepares, which a wrapper hides from interpolatesParams. The server names a
-// column after the text that it has received.
-func inspectGalera(ctx context.Context, e store.Executor) (poolKind, error) {
-	var names []string
-	var isMariaDB bool
-	scan := func(rows *sql.Rows) (err error) {
-		names, err = rows.Columns()
-		return errors.Join(err, rows.Scan(new(any), &isMariaDB))
-	}
-	err := e.Query(ctx, scan, "SELECT ?, 0 /*M! + 1*/", 7)
+// recordGalera adds the pool of e, which leads to a Galera node, to poolKinds.
+func recordGalera(ctx context.Context, e store.Executor) error {
+	probed, err := probeDriver(ctx, e)
 	switch {
 	case err != nil:
-		return unknownPool, err
-	case !isMariaDB:
-		return unaffectedPool, nil
-	case names[0] == "7":
-		return interpolatingGalera, nil
+		return wrapError("check the driver", err)
+	case !probed.isMariaDB:
+		poolKinds.Swap(e.Pool, unaffectedPool)
+	case probed.interpolates:
+		poolKinds.Swap(e.Pool, interpolatingGalera)
 	default:
-		return preparingGalera, nil
+		poolKinds.Swap(e.Pool, preparingGalera)
 	}
-}
-
-// UnguardedWarning implements store.QueryGuard.
-func (Dialect) UnguardedWarning(pool gorm.ConnPool, db *gorm.DB) string {
-	kind := kindOf(pool)
-	prepares := kind == preparingGalera || kind == interpolatingGalera && db.PrepareStmt
-	if !prepares || !isUnsharedTx(gormconn.ConnOf(db)) {
-		return ""
-	}
-	if warned := warnedPools.Swap(pool, true); warned {
-		return ""
-	}
-	return "idempotency: on Galera, a prepared SELECT in your own transaction, outside a handler, can hide that the transaction " +
-		"was rolled back; COMMIT then succeeds without the earlier writes, keys and messages; " +
-		"add interpolateParams=true to the DSN, and turn GORM's PrepareStmt off; " +
-		"docs/reference/scale-out.md#your-own-transactions-on-galera lists the values that this changes"
+	return nil
 }

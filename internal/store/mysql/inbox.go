@@ -146,6 +146,9 @@ func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, me
 
 // AddJoined implements store.Inbox.
 func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.NewMessage) error {
+	if err := checkJoinedWrite(ctx, e); err != nil {
+		return i.WrapAddError(message, err)
+	}
 	if err := i.checkPacketLimit(ctx, e, message.Payload); err != nil {
 		return err
 	}
@@ -153,11 +156,7 @@ func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.Ne
 }
 
 func (i inbox) addInTx(ctx context.Context, e store.Executor, message store.NewMessage) error {
-	reader, err := guardedInCallerTx(ctx, e) // Even without a query, UnguardedWarning needs to know the pool.
-	if err != nil {
-		return err
-	}
-	args, err := i.addArgs(ctx, reader, message)
+	args, err := i.addArgs(ctx, e, message)
 	if err != nil {
 		return err
 	}

@@ -234,13 +234,18 @@ func testWithBeforeOnLaggingNode(t *testing.T, c cluster) {
 
 // Galera reports a conflict as a deadlock, which applications retry.
 func testRetryLoopEnds(t *testing.T, c cluster) {
+	assertRetryLoopEnds(t, c.openWithInbox(t), deliveries())
+	assertRetryLoopEnds(t, interpolating(t, c.open(t)), joinedDeliveries())
+}
+
+func assertRetryLoopEnds(t *testing.T, nodes []*gorm.DB, ways map[string]deliverFunc) {
+	t.Helper()
 	const maxAttempts = 10 // GORM doubles the text of a handle's error in each attempt.
 	isDeadlock := func(err error) bool {
 		var fromServer *mysql.MySQLError
 		return errors.As(err, &fromServer) && fromServer.Number == 1213
 	}
-	nodes := c.openWithInbox(t)
-	for way, deliver := range deliveries() {
+	for way, deliver := range ways {
 		for _, handle := range []string{"tx", "store"} {
 			event := way + " with " + handle
 			var err error

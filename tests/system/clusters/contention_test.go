@@ -86,6 +86,7 @@ func testContestedMessages(t *testing.T, c cluster) {
 	const messages = 1500
 	nodes := c.openWithInbox(t)
 	pools := contenders(t, nodes)
+	producers := interpolating(t, nodes)
 	ctx, stop := context.WithCancel(t.Context())
 	var workers sync.WaitGroup
 	defer workers.Wait()
@@ -107,7 +108,7 @@ func testContestedMessages(t *testing.T, c cluster) {
 			m := inbox.Message{Source: source, ID: fmt.Sprint(i), OrderingKey: fmt.Sprint(i)}
 			untilCommitted(t, func() error {
 				transactions.Add(1)
-				return db.Transaction(writeAround("added "+m.ID, func(tx *gorm.DB) error { return in.Add(tx, m) }))
+				return producers[node%len(producers)].Transaction(writeAround("added "+m.ID, func(tx *gorm.DB) error { return in.Add(tx, m) }))
 			})
 		}
 	})

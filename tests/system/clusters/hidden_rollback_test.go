@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"gorm.io/gorm"
-	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
@@ -89,7 +88,7 @@ func writeAround(event string, step func(*gorm.DB) error) func(*gorm.DB) error {
 // deliverFunc makes one attempt to process an event.
 type deliverFunc func(db *gorm.DB, event string, work func(*gorm.DB) error) error
 
-// deliveries has every way to run a handler.
+// deliveries has every way to run a handler in a transaction that the library begins.
 func deliveries() map[string]deliverFunc {
 	all := map[string]deliverFunc{"inbox": viaInbox}
 	for _, name := range []string{"Do", "DoBatch", "Handler"} {
@@ -97,20 +96,18 @@ func deliveries() map[string]deliverFunc {
 			return entryPoints[name](db, event, "", work).err
 		}
 	}
+	return all
+}
+
+// joinedDeliveries has every way to run a handler in the caller's transaction.
+func joinedDeliveries() map[string]deliverFunc {
+	all := map[string]deliverFunc{}
 	for _, name := range []string{"Do", "DoBatch"} {
 		all[name+" in a transaction"] = func(db *gorm.DB, event string, work func(*gorm.DB) error) error {
 			return db.Transaction(func(caller *gorm.DB) error { return entryPoints[name](caller, event, "", work).err })
 		}
 	}
 	return all
-}
-
-// viaCallerHandle has a handler that ignores its tx. With a custom pool, its queries would bypass the library like the
-// caller's others.
-func viaCallerHandle(db *gorm.DB, event string, work func(*gorm.DB) error) error {
-	return db.Transaction(func(caller *gorm.DB) error {
-		return viaDo(caller, event, "", func(*gorm.DB) error { return work(caller) }).err
-	})
 }
 
 var quickRetries = inbox.Config{
@@ -207,7 +204,6 @@ func testConflictWhilePreparing(t *testing.T, c cluster) {
 	for name, step := range wideSteps {
 		run(name, plainPool, ways["Do"], step, update)
 	}
-	run("caller's handle", wrappedPool, viaCallerHandle, readWide, update)
 	run("store on a custom pool", poolTypes["custom pool"], ways["Do"], wideSteps["store"], update)
 	run("duplicate on another node", plainPool, ways["Do"], readWide, func(event string) error {
 		return ways["Do"](nodes[1], event, writeAround(event, readCounter))
@@ -269,6 +265,10 @@ func testRollbackAtEachPreparedQuery(t *testing.T, c cluster) {
 	for pool, open := range poolTypes {
 		for place, deliver := range places {
 			for name, operation := range operations {
+				onlyReads := name == "Lookup" || name == "Replay"
+				if place == "transaction" && !onlyReads {
+					continue // See testOnlyPreparingCallersAreRejected.
+				}
 				t.Run(pool+"/"+name+" in a "+place, func(t *testing.T) {
 					rollBackAtEachQuery(t, nodes[0], open, func(db *gorm.DB, position int) {
 						event := fmt.Sprint(pool, place, name, position)
@@ -325,7 +325,7 @@ func testQueriesAreCheckedPerPool(t *testing.T, c cluster) {
 	}{
 		{name: "default DSN", dsn: galera, table: "counters", open: plainPool, want: 3}, // one read and two writes
 		{name: "pool that rewrites queries", dsn: galera, table: "tenant_counters", open: poolTypes["custom pool"], want: 1},
-		{name: "interpolateParams", dsn: galera + "&interpolateParams=true", table: "counters", open: wrappedPool},
+		{name: "interpolateParams", dsn: galera + interpolateParams, table: "counters", open: wrappedPool},
 		{name: "single server", dsn: singleServer(t), table: "counters", open: plainPool},
 	} {
 		var w wire
@@ -389,74 +389,6 @@ func testChecksKeepRowCounts(t *testing.T, c cluster) {
 		}).err)
 		if total != 100 || pages != 20 || changed != 1 {
 			t.Errorf("%s: got %d rows, %d pages and %d changes, want 100, 20 and 1", name, total, pages, changed)
-		}
-	}
-}
-
-// Migration tools run their steps in a transaction, which DDL commits. That is not a conflict.
-func testAddAfterImplicitCommit(t *testing.T, c cluster) {
-	nodes := c.openWithInbox(t)
-	in, err := inbox.New(nodes[0], inbox.Config{})
-	requireNoError(t, err)
-	for name, open := range poolTypes {
-		requireNoError(t, new(wire).connect(t, dsnOf(nodes[0]), open).Transaction(func(tx *gorm.DB) error {
-			requireNoError(t, tx.Exec("ALTER TABLE orders COMMENT 'changed'").Error)
-			return in.Add(tx, inbox.Message{Source: source, ID: name, OrderingKey: "key"})
-		}))
-	}
-	assertOnAllNodes(t, nodes, "SELECT COUNT(*) FROM idempotency_keys_inbox", len(poolTypes))
-}
-
-// galeraWarnings is a logger that counts the warnings about prepared queries.
-type galeraWarnings struct {
-	logger.Interface
-
-	count atomic.Int32
-}
-
-func (l *galeraWarnings) Warn(_ context.Context, message string, args ...any) {
-	if strings.Contains(fmt.Sprintf(message, args...), "interpolateParams=true") {
-		l.count.Add(1)
-	}
-}
-
-func testCallerIsWarnedOnce(t *testing.T, c cluster) {
-	node := c.openWithInbox(t)[0]
-	in, err := inbox.New(node, inbox.Config{})
-	requireNoError(t, err)
-	calls := map[string]func(db *gorm.DB, event string) error{
-		"Do":      func(db *gorm.DB, event string) error { return viaDo(db, event, "", readCounter).err },
-		"DoBatch": func(db *gorm.DB, event string) error { return viaDoBatch(db, event, "", readCounter).err },
-		"Add":     func(db *gorm.DB, event string) error { return in.Add(db, inbox.Message{Source: source, ID: event}) },
-	}
-	for setup, test := range map[string]struct {
-		parameters  string
-		prepareStmt bool
-		want        int32
-	}{
-		"default DSN":       {want: 1},
-		"interpolateParams": {parameters: "&interpolateParams=true"},
-		"PrepareStmt":       {parameters: "&interpolateParams=true", prepareStmt: true, want: 1},
-	} {
-		for name, call := range calls {
-			t.Run(setup+"/"+name, func(t *testing.T) {
-				warnings := &galeraWarnings{Interface: logger.Discard}
-				connect := func() *gorm.DB {
-					db := new(wire).connect(t, dsnOf(node)+test.parameters, plainPool)
-					return db.Session(&gorm.Session{Logger: warnings, PrepareStmt: test.prepareStmt})
-				}
-				requireNoError(t, viaDo(connect(), setup+name, "", func(tx *gorm.DB) error { return call(tx, "nested") }).err)
-				if got := warnings.count.Load(); got != 0 {
-					t.Fatalf("got %d warnings without a transaction of the caller, want 0", got)
-				}
-				db := connect() // A producer never claims a key.
-				for range 2 {
-					requireNoError(t, db.Transaction(func(caller *gorm.DB) error { return call(caller, "joined") }))
-				}
-				if got := warnings.count.Load(); got != test.want {
-					t.Errorf("got %d warnings, want %d", got, test.want)
-				}
-			})
 		}
 	}
 }

@@ -17,7 +17,7 @@ var joinable = []string{"Do", "Do without a response", "DoValue", "DoBatch"}
 
 // The caller ignores the error and tries to commit.
 func testJoinedCallLoses(t *testing.T, c cluster) {
-	nodes := c.open(t)
+	nodes := interpolating(t, c.open(t))
 	for _, name := range joinable {
 		for behaviour, proceed := range afterConflict {
 			t.Run(name+"/handler "+behaviour, func(t *testing.T) {
@@ -62,7 +62,7 @@ func deliverAfterConflict(t *testing.T, nodes []*gorm.DB) (doErr, commitErr erro
 }
 
 func testJoinedCallAfterConflict(t *testing.T, c cluster) {
-	nodes := c.open(t)
+	nodes := interpolating(t, c.open(t))
 	for _, pool := range []string{"unchecked", "checked"} {
 		doErr, commitErr := deliverAfterConflict(t, nodes)
 		assertTransient(t, doErr)
@@ -78,7 +78,7 @@ func testJoinedCallAfterConflict(t *testing.T, c cluster) {
 // A conflict can occur at any statement, even while the claim has temporarily changed the session's lock wait timeout.
 func testJoinedDuplicates(t *testing.T, c cluster) {
 	const events = 60
-	nodes := c.open(t)
+	nodes := interpolating(t, c.open(t))
 	var commits atomic.Int32
 	onEachNode(nodes, func(_ int, db *gorm.DB) {
 		for i := 0; i < events; {

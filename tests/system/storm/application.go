@@ -60,6 +60,9 @@ type application struct {
 	database *database
 	db       *gorm.DB
 	bug      string // This names a planted bug, or is empty.
+
+	// callerDB begins the transactions that a delivery joins.
+	callerDB *gorm.DB
 }
 
 // runWorker runs a worker process.
@@ -67,6 +70,13 @@ func runWorker(target *database, dsn, bug string) error {
 	app, err := newApplication(target, dsn, bug)
 	if err != nil {
 		return err
+	}
+	if target.callerParameters != "" {
+		caller, err := newApplication(target, withParameters(dsn, target.callerParameters), bug)
+		if err != nil {
+			return err
+		}
+		app.callerDB = caller.db
 	}
 	return app.serve(app,
 		func() { repeat(400*time.Millisecond, app.deliverOrdered) },
@@ -140,7 +150,7 @@ func newApplication(target *database, dsn, bug string) (*application, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &application{database: target, db: db, bug: bug}, nil
+	return &application{database: target, db: db, bug: bug, callerDB: db}, nil
 }
 
 func repeat(pause time.Duration, do func()) {
@@ -234,7 +244,7 @@ func (a *application) deliver(ctx context.Context, d delivery, respondEarly func
 		if d.HandlerFault == commitFails {
 			d.HandlerFault = ""
 		}
-		return a.deliverJoined(db, d.Pattern, func(tx *gorm.DB) (*idempotency.Result, error) {
+		return a.deliverJoined(a.callerDB.WithContext(ctx), d.Pattern, func(tx *gorm.DB) (*idempotency.Result, error) {
 			return idempotency.Do(tx, source, d.Event, body, handler)
 		})
 	}

@@ -23,6 +23,9 @@ type database struct {
 	start func(*storm, context.Context) error
 	// drivers lists the dialectors. Each worker picks one at random, and the checker uses the first.
 	drivers []func(dsn string) gorm.Dialector
+	// callerParameters are the DSN parameters that the library requires for the application's own transactions. If there are any,
+	// those transactions have a pool of their own, so that handlers are tested without the parameters.
+	callerParameters string
 
 	// tables creates orders, payments, shipments, updates and claims. No unique key prevents duplicate rows. The column
 	// tx identifies the transaction that wrote a row, as far as the database exposes it. A trigger logs each claim in

@@ -21,6 +21,7 @@ var onMySQLCluster = func() *database {
 	cluster := *onMySQL
 	cluster.name = "mysql-cluster"
 	cluster.start = (*storm).startMySQLCluster
+	cluster.callerParameters = "interpolateParams=true"
 	cluster.beforeCreateTable = generatePrimaryKeys
 	cluster.copyWithoutLocks = generatePrimaryKeys + onMySQL.copyWithoutLocks
 	// Clusters do not support table locks. With several primaries, they also do not support DDL on a table that other
@@ -64,7 +65,7 @@ func (s *storm) startMySQLCluster(ctx context.Context) (err error) {
 			delete(writePatterns, "joined, commits anyway")
 		}
 	}
-	s.dsn = withParameters(nodes[0], "parseTime=true&multiStatements=true&"+causalReads)
+	s.dsn = withParameters(nodes[0], "parseTime=true&multiStatements=true&"+causalReads+"&"+s.database.callerParameters)
 	return nil
 }
 
