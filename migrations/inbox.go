@@ -105,42 +105,41 @@ func (t inboxTarget) name() store.Table { return t.table.Inbox() }
 const inboxNotEmptyMessage = "the inbox has pending messages or dead letters: " +
 	"process or discard them (or delete the rows of its table) and then roll back again"
 
-// down rolls back all of the inbox's migrations, so that one call removes the inbox. It returns false if none is recorded
-// as applied.
-func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) (rolledBack bool, err error) {
+// down rolls back all of the inbox's migrations, so that one call removes the inbox.
+func (t inboxTarget) down(ctx context.Context, db *sql.DB, o options) error {
 	if err := t.backend.inspect(ctx, db); err != nil {
-		return false, err
+		return err
 	}
 	appliedAt, err := t.appliedAt(ctx, db, t.migrations()[0].version)
 	if err != nil {
-		return false, err
+		return err
 	}
 	if err := t.checkNameConflict(ctx, db); err != nil {
-		return false, err
+		return err
 	}
 	if appliedAt.IsZero() {
-		return false, t.checkAbsent(ctx, db)
+		return t.checkAbsent(ctx, db)
 	}
 
 	// The first migration has the guard that counts, but the others would be rolled back by then.
 	errNotEmpty := fmt.Errorf("%s was not dropped, because %s", t.name(), inboxNotEmptyMessage)
 	anyRow, _ := store.ReadCatalog(ctx, db)("SELECT 1 FROM " + t.quoteTable(t.name()) + " LIMIT 1") // The table may be gone.
 	if len(anyRow) > 0 {
-		return false, errNotEmpty
+		return errNotEmpty
 	}
 	provider, err := t.newRollbackProvider(db)
 	if err != nil {
-		return false, err
+		return err
 	}
 	results, err := provider.DownTo(ctx, 0)
 	o.notifyRolledBack(t.migrations(), results...)
 	if err != nil && strings.Contains(err.Error(), inboxNotEmptyMessage) { // The rest of the text is about the guard's SQL.
-		return false, errNotEmpty
+		return errNotEmpty
 	}
-	return err == nil, t.explainFailedRollback(err)
+	return t.explainFailedRollback(err)
 }
 
-// checkAbsent keeps a rollback that is meant for the inbox from dropping another table instead.
+// checkAbsent keeps a rollback from succeeding while the inbox table remains.
 func (t inboxTarget) checkAbsent(ctx context.Context, db *sql.DB) error {
 	read := store.ReadCatalog(ctx, db)
 	columns, err := read(t.backend.catalog().ColumnsQuery(t.name()))

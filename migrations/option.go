@@ -91,7 +91,7 @@ func WithPartitions(n int) Option {
 // The inbox's migrations are numbered from 1001. They have their own version table, whose name is that of
 // [WithVersionTable] followed by "_inbox", so a call without this option ignores the inbox entirely.
 //
-// With the option, [Validate] and [Warnings] also check the inbox table, and [Down] rolls it back first.
+// With the option, [Validate] and [Warnings] also check the inbox table, and [Down] rolls back only that table.
 func WithInbox() Option {
 	return func(o *options) { o.inbox = true }
 }

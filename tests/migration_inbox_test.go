@@ -192,6 +192,20 @@ func TestInboxMigrationRollsBackOnlyAnEmptyTable(t *testing.T) {
 	})
 }
 
+func TestRepeatedInboxRollbackKeepsTheOtherTables(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newInstallation(t)
+		requireNoError(t, i.library().up())
+		for range 3 {
+			requireNoError(t, i.library().down())
+		}
+		i.assertCount("idempotency_keys_inbox", -1)
+		i.assertCount("idempotency_keys_failures", 0)
+		i.assertCount("idempotency_keys", 0)
+	})
+}
+
 // An exported file creates the table without a record in the library's version table.
 func TestRollbackOfAnUnrecordedInboxDropsNothing(t *testing.T) {
 	t.Parallel()
