@@ -26,6 +26,7 @@ func (t Triage) RecountForRetry(ctx context.Context, counted Summary) (Summary, 
 	selection.Counted = Newest{}
 
 	s := newSummarizer(selection)
+	s.Omitted = counted.Omitted
 	for message, err := range concat(t.newestFirst(ctx, selection, Cursor{}), withoutRepeats(t.pending(ctx, selection))) {
 		if err != nil {
 			return Summary{}, err

@@ -25,6 +25,9 @@ type Counts struct {
 
 	// Unordered is the number of messages for which [Event.LacksOrderingKey] is true.
 	Unordered int64
+
+	// Omitted is the number of cancelled messages that [Selection.ForRetry] has left out. No other field includes them.
+	Omitted int64
 }
 
 // Total returns the sum of the kinds.
@@ -158,6 +161,9 @@ func (t Triage) summarize(ctx context.Context, selection Selection, pending even
 		if selection.matchesRest(event) {
 			s.add(event)
 		}
+		if selection.omits(event) {
+			s.Omitted++
+		}
 	}
 	return s.result(), nil
 }
@@ -219,7 +225,7 @@ func (s *summarizer) add(event Event) {
 	if event.State == Pending && !event.FailedAt.IsZero() {
 		s.Failing++
 	}
-	if event.Reason() == store.CancelReason {
+	if event.isCancelled() {
 		s.Cancelled++
 	}
 	if event.OrderingKey != "" {

@@ -170,7 +170,7 @@ func TestCancelRetryAndRedeliveryKeepTheOrder(t *testing.T) {
 		requireNoError(t, a.Add(a.db, orderedJob("key", "z")))
 		a.runOnce()
 		requireList(t, "the messages before the cancelled one", &s.done, "z")
-		a.retry(inbox.Filter{}, 1)
+		a.retry(inbox.Filter{Cancelled: true}, 1)
 		a.runOnce()
 		requireList(t, "the messages", &s.done, "z", "y", "x", "w")
 	})

@@ -75,7 +75,7 @@ func TestCancelledDuplicateIsNotReprocessedAfterASweep(t *testing.T) {
 		_, err := a.Cancel(t.Context(), inbox.Filter{Source: jobs})
 		requireNoError(t, err)
 		a.sweep(1)
-		a.retry(inbox.Filter{}, 1)
+		a.retry(inbox.Filter{Cancelled: true}, 1)
 		a.runOnce()
 		a.requireOrders("other", "queued")
 	})

@@ -125,7 +125,7 @@ func TestBulkRetryKeepsTheOrderOfARedeliveredEvent(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newRedeliveredRefund(t)
-		a.retry(inbox.Filter{Source: "stripe"}, 1)
+		a.retry(inbox.Filter{Source: "stripe", Cancelled: true}, 1)
 		a.requireLogged("run without order", 0)
 		a.runOnce()
 		a.requireOrders("paid:c", "refunded:c")
@@ -138,7 +138,7 @@ func TestBulkRetryPrefersARedeliveryThatIsADeadLetter(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		a := newRedeliveredRefund(t)
 		a.cancelEvent("refunded")
-		a.retry(inbox.Filter{Force: true}, 2)
+		a.retry(inbox.Filter{Force: true, Cancelled: true}, 2)
 		a.runOnce()
 		a.requireOrders("paid:c", "refunded:c")
 		a.requireEmpty()
