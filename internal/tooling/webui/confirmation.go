@@ -21,8 +21,9 @@ type confirmation struct {
 	Count   int64
 	Expired int64
 
-	// Cancelled is the number of cancelled messages that a retry would release.
+	// Cancelled is the number of cancelled messages that a retry would release, and Omitted the number that it leaves out.
 	Cancelled int64
+	Omitted   int64
 
 	// Unordered is the number of messages that a retry would run without order, because their ordering keys were not stored.
 	Unordered int64
@@ -70,6 +71,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	selection := p.Filter.selection()
 	switch requested {
 	case retryAction:
+		selection = selection.ForRetry()
 		selection.Kinds &= triage.Retryable
 	case retryLastAction:
 		if err := p.checkRetryLast(ctx); err != nil {
@@ -96,6 +98,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	if requested.Retries() {
 		c.Expired = summary.Expired
 		c.Cancelled = summary.Cancelled
+		c.Omitted = summary.Omitted
 		c.Unordered = summary.Unordered
 		c.Redelivered = summary.Redelivered
 		c.Duration = triage.Spread(c.Count, triage.DefaultRate).Round(time.Second)
