@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,8 +20,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-// dsnEnv is the environment variable that holds the DSN if --dsn is not set.
-const dsnEnv = "DATABASE_URL"
+// These environment variables apply if --dsn or --table is not set.
+const (
+	dsnEnv   = "DATABASE_URL"
+	tableEnv = "IDEMPOTENCY_TABLE"
+)
 
 // application holds the flags that describe the user's application: its database, and the parts of its Config that a
 // command needs.
@@ -42,7 +46,23 @@ type application struct {
 func (a *application) addFlags(command *cobra.Command) {
 	flags := command.PersistentFlags()
 	flags.StringVar(&a.dsn, "dsn", "", "database `DSN` or SQLite file (default $"+dsnEnv+")")
-	flags.StringVar(&a.config.Table, "table", store.DefaultTable, "`NAME` of the keys table")
+	flags.StringVar(&a.config.Table, "table", store.DefaultTable, "`NAME` of the keys table; overrides $"+tableEnv)
+}
+
+// applyTableEnv sets a command's --table from the environment, unless the command line has that flag.
+func applyTableEnv(command *cobra.Command) error {
+	flag := command.Flags().Lookup("table")
+	name, isSet := os.LookupEnv(tableEnv)
+	if flag == nil || flag.Changed || !isSet {
+		return nil
+	}
+	if isBlank(name) {
+		return errors.New(tableEnv + " is empty: set it to the name of the keys table, or unset it")
+	}
+	if _, err := store.ParseTable(name); err != nil {
+		return fmt.Errorf("%s: %w", tableEnv, err)
+	}
+	return command.Flags().Set(flag.Name, name)
 }
 
 func (a *application) addJSONFlag(command *cobra.Command) {
@@ -58,7 +78,7 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 			return fmt.Errorf("--table: %w", err)
 		}
 		a.table = table
-		dataSource, err := a.resolveDSN(command)
+		dataSource, err := a.resolveDSN()
 		if err != nil {
 			return err
 		}
@@ -75,20 +95,14 @@ func (a *application) withDB(run func(command *cobra.Command, args []string, db 
 			return err
 		}
 		a.database = connect.Describe(dataSource)
-		return connect.ExplainSQLiteError(run(command, args, db.WithContext(command.Context())))
+		err = run(command, args, db.WithContext(command.Context()))
+		return connect.ExplainSQLiteError(a.withTableHint(command, err))
 	}
 }
 
 // resolveDSN returns the DSN from --dsn or, if that flag is absent, from the environment.
-func (a *application) resolveDSN(command *cobra.Command) (string, error) {
-	if command.Flags().Changed("dsn") {
-		if a.dsn == "" {
-			// This is probably an unset shell variable. The environment could point to production, so do not use it.
-			return "", errors.New("--dsn is empty")
-		}
-		return cleanDSN(a.dsn)
-	}
-	dataSource := os.Getenv(dsnEnv)
+func (a *application) resolveDSN() (string, error) {
+	dataSource := cmp.Or(a.dsn, os.Getenv(dsnEnv))
 	if dataSource == "" {
 		return "", fmt.Errorf("no database specified: use --dsn, or set the environment variable %s", dsnEnv)
 	}

@@ -131,7 +131,8 @@ func (c *cancelCommand) apply(command *cobra.Command, t target, matches triage.S
 		printNotes(command, "--force cancelled "+quantity(done.Forced, "running message")+". A worker that is still running may complete its message.")
 	}
 	if done.Cancelled > 0 {
-		printNotes(command, `Cancelled messages are dead letters. Release them with "idempotency retry", or delete them with "idempotency discard".`)
+		printNotes(command, `Cancelled messages are dead letters. Release them with "idempotency retry", or delete them with "idempotency discard". `+
+			`Specify one event, or select them with --error "`+store.CancelReason+`".`)
 	}
 	if done.Cancelled > 0 && matches.Ordered > 0 {
 		printNotes(command, "Until then, they hold back the later messages with the same ordering key.")

@@ -18,7 +18,7 @@ func TestCancelOfASelection(t *testing.T) {
 		i.run(
 			lookupCase{args: words("cancel", "-y"), status: exitFailed, want: words("requires an event")},
 			lookupCase{args: words("cancel", "--source", "", "-y"), status: exitFailed, want: words("the value is empty")},
-			lookupCase{args: words("cancel", "--source", "shpo", "-y"), status: exitFailed, want: words("unknown source")},
+			lookupCase{args: words("cancel", "--source", "shpo", "--all", "-y"), status: exitFailed, want: words("unknown source")},
 			lookupCase{args: words("cancel", "--all"), status: exitFailed, want: words("This cancels 5 messages", "--yes")},
 			lookupCase{args: words("cancel", "--error", "BANK", "--dry-run"), want: words("would cancel 2 messages.")},
 			lookupCase{args: words("discard", "--all", "-y"), status: exitFailed, want: words("idempotency cancel")},
@@ -35,9 +35,36 @@ func TestCancelOfASelection(t *testing.T) {
 		i.fixAndAssertEffects("other")
 		i.run(
 			lookupCase{args: words("discard", "b", "-y"), want: words("Discarded 1 dead letter.")},
-			lookupCase{args: words("retry", "--all", "-y"), want: words("includes 2 messages that an operator has cancelled")},
+			lookupCase{args: words("retry", "--error", "cancelled by an operator", "-y"), want: words("Retried 2 dead letters.")},
+			lookupCase{args: words("retry", "--all", "-y"), want: words("Retried 1 waiting message.")},
 		)
 		i.fixAndAssertEffects("other", "a", "failing", "old")
+	})
+}
+
+func TestRetryOmitsCancelledMessagesUnlessTheyAreNamed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.deliver("shop", "the order was cancelled", "failed")
+		i.add("shop", "bad", "a", "b")
+		i.add("stripe", "bad", "other")
+		const omitted = `2 messages that an operator has cancelled`
+		const advice = `--error "cancelled by an operator"`
+		i.run(
+			lookupCase{args: words("cancel", "--all", "-y"), want: words("Cancelled 3 messages.")},
+			lookupCase{args: words("list", "--dead", "--source", "shop"), want: words(omitted, advice)},
+			lookupCase{args: words("retry", "--error", "cancelled", "--dry-run"), want: words("would retry 1 message.")},
+			lookupCase{args: words("retry", "--source", "shop", "--all", "-y"), want: words(omitted, advice, "Retried 1 dead letter.")},
+		)
+		i.fixAndAssertEffects("failed")
+		i.run(
+			lookupCase{args: words("retry", "--source", "shop", "--all", "-y"), status: exitFailed, want: words("nothing was changed", omitted, advice)},
+			lookupCase{args: words("retry", "--since", "1h", "-y"), status: exitFailed, want: words("3 messages that an operator has cancelled")},
+			lookupCase{args: words("retry", "a", "-y"), want: words("Retried 1 dead letter."), unwanted: words(advice)},
+			lookupCase{args: words("retry", "--source", "shop", "--error", "Cancelled by an operator", "-y"), want: words("Retried 1 dead letter.")},
+		)
+		i.fixAndAssertEffects("failed", "a", "b")
 	})
 }
 

@@ -42,7 +42,7 @@ func TestMisplacedDSNIsNotPrinted(t *testing.T) {
 		} {
 			var cases []lookupCase
 			for _, line := range []string{
-				"show DSN", "show shop DSN", "show DSN evt_1", "show evt_1 --source=DSN", "show evt_1 --body DSN", "show --source --dsn DSN",
+				"show DSN", "show shop DSN", "show DSN evt_1", "show evt_1 --source=DSN", "show evt_1 --body DSN", "show -- --dsn DSN",
 				"forget shop DSN", "forget DSN evt_1", "retain --retention 9d --yes --source DSN", "stats --table DSN", "sweep --source DSN",
 				"list DSN", "list --source DSN", "list --failed --source DSN",
 			} {

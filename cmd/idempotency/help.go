@@ -106,11 +106,8 @@ Ordering keys:
 
 Changing events:
   retry, cancel and discard take these flags, --all, or one event as for "show".
-  They change nothing if you select nothing, if a flag's value is empty, or if
-  an ID may match several events.
-
-  In a script, specify one event as "$SOURCE" "$ID", with the quotes. In
-  --source shop $ID, an empty variable selects all events of the source.
+  They change nothing if you select nothing, or if an ID may match several
+  events. To select a whole source with --yes, also pass --all.
 
   They print the count, the most frequent errors, any ordering key and any
   period in UTC, and ask for confirmation.

@@ -31,12 +31,15 @@ func TestLateConfirmationDoesNotRollBackAnotherMigration(t *testing.T) {
 		runSteps(t, dsn, []step{{args: "migrate up --inbox"}})
 		i := &incident{t: t, dsn: dsn, db: testsql.Open(t, dsn)}
 		i.exec(keys(t, "shop", 0))
-		for _, survivor := range words("idempotency_keys_failures", "idempotency_keys") {
-			out, err := i.confirmAfter("migrate down --inbox", func() {
-				runSteps(t, dsn, []step{{args: "migrate down --inbox --yes"}})
+		for _, c := range []struct{ line, survivor string }{
+			{line: "migrate down --inbox", survivor: "idempotency_keys_failures"},
+			{line: "migrate down", survivor: "idempotency_keys"},
+		} {
+			out, err := i.confirmAfter(c.line, func() {
+				runSteps(t, dsn, []step{{args: c.line + " --yes"}})
 			})
 			requireRejectedConfirmation(t, out, err)
-			i.count(survivor) // This fails if the table was dropped.
+			i.count(c.survivor) // This fails if the table was dropped.
 		}
 
 		out, err := i.confirmAfter("migrate down", func() {})

@@ -209,6 +209,9 @@ func (l *listCommand) recoveryNotes(events []triage.Event, summary triage.Summar
 		notes = append(notes, `To see a whole error and its payload, run "idempotency show ID --payload".`,
 			`After a fix, run "idempotency retry" with `+retryFlags+".")
 	}
+	if summary.Cancelled > 0 {
+		notes = append(notes, "A retry omits "+describeOmitted(summary.Cancelled)+".")
+	}
 	if summary.Unordered > 0 {
 		notes = append(notes, "A retry would run "+quantity(summary.Unordered, "dead letter")+" without order, "+
 			"unless the event has been redelivered with its key. "+redeliveryAdvice)

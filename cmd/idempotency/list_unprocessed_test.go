@@ -45,7 +45,7 @@ func TestListUnprocessedEvents(t *testing.T) {
 			{args: words("list", "pending"), want: words("use --pending")},
 			{args: words("list", "--failed", "dead-letters"), want: words("use --dead")},
 			{args: words("list", "--dead", "--pending"), status: 1, want: words("cannot be combined")},
-			{args: words("list", "--error", ""), status: 1, want: words("--error is empty")},
+			{args: words("list", "--error", ""), status: 1, want: words("--error: the value is empty")},
 		})
 
 		// Scripts read these fields from every element.
@@ -138,7 +138,7 @@ func TestArgumentsAsPeopleTypeThem(t *testing.T) {
 		i.run(
 			lookupCase{args: words("list", "--dead"), want: words(guid), unwanted: words("4711", "warning")},
 			lookupCase{args: words("list", "--dead", "--json"), want: words(guid + " 4711")},
-			lookupCase{args: words("list", "--dead", "--source", "shop", "--source", "github"), want: words(guid, "only the last --source")},
+			lookupCase{args: words("list", "--dead", "--source", "shop", "--source", "github"), status: exitFailed, want: words("only one value")},
 			lookupCase{args: words("list", "--dead", "--since", "2h", "ago"), want: words(`"ago" was searched for as an event ID`)},
 			lookupCase{args: words("show", "github", guid, "4711"), status: exitFailed, want: words("state     dead letter")},
 			lookupCase{args: words("retry", "--source", "shop", "github", guid, "-y"), status: exitFailed, want: words("the source is given twice")},

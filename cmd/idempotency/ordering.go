@@ -19,10 +19,10 @@ const redeliveryAdvice = "To process such an event with its ordering key, fix th
 
 // addOrderingKeyFlag adds --ordering-key, which takes one valid key and does not trim it.
 func addOrderingKeyFlag(command *cobra.Command, target *string, usage string) {
-	command.Flags().Func("ordering-key", usage, onlyOnce(command, func(key string) error {
+	command.Flags().Func("ordering-key", usage, func(key string) error {
 		*target = key
 		return checkOrderingKey(key)
-	}))
+	})
 }
 
 // checkOrderingKey applies the rules for a source, as the inbox does.

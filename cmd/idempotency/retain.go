@@ -64,7 +64,7 @@ interrupt and rerun this.`,
 				return err
 			}
 			fmt.Fprintf(command.OutOrStdout(), "Changed the expiry time of %s of source %q.\n", quantity(changed, "key"), source)
-			return ctx.Err()
+			return nil
 		}),
 	}
 	a.addFlags(command)

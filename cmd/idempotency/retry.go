@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -21,6 +22,9 @@ them, so Inbox.Run must be running.
 Each event is processed once, even if it is retried twice or redelivered. If it
 has several payloads, only one is processed. The dead letter of a duplicate is
 then deleted, and that of a different payload is kept.
+
+A cancelled message is retried only if you specify its event, or pass
+--error "` + store.CancelReason + `".
 
 An event that failed outside the inbox has no stored payload. Have its webhook
 provider, queue or client send the event again. That does not help if it was
@@ -84,7 +88,7 @@ func newRetry(stdout io.Writer) *cobra.Command {
   idempotency retry stripe evt_1Paid --last
 
   # In a script
-  idempotency retry --source github --yes --json`,
+  idempotency retry --source github --all --yes --json`,
 		RunE: r.withDB(r.run),
 	}
 	r.addSelectionFlags(command)
@@ -140,6 +144,7 @@ func (r *retryCommand) plan(command *cobra.Command, args []string, db *gorm.DB) 
 	if t.tables.HidesMessages() {
 		return retryPlan{}, t.tables.Inbox
 	}
+	t.selection = t.selection.ForRetry()
 	failures, err := r.count(command, t, triage.Failures)
 	if err != nil {
 		return retryPlan{}, err
@@ -267,8 +272,8 @@ func (r *retryCommand) planNotes(plan retryPlan) []string {
 		notes = append(notes, "This event has already been processed, so its handler will not run. A worker deletes a duplicate, "+
 			"and makes a different payload a dead letter again.")
 	}
-	if cancelled := plan.messages.Cancelled; cancelled > 0 && plan.event == nil {
-		notes = append(notes, "This includes "+quantity(cancelled, "message")+" that an operator has cancelled. To omit those, select the others with --error.")
+	if omitted := plan.messages.Omitted; omitted > 0 {
+		notes = append(notes, "This omits "+describeOmitted(omitted)+".")
 	}
 	if plan.messages.Running > 0 {
 		notes = append(notes, "--force ends a worker's reservation. If that worker is still running, an external call may be made twice.")
@@ -348,6 +353,9 @@ func (r *retryCommand) nothingToRetry(ctx context.Context, plan retryPlan) error
 		return fmt.Errorf("nothing can be retried, because the inbox table %s does not exist, and only the inbox stores payloads. %s",
 			r.table.Inbox(), advice)
 	}
+	if plan.messages.Omitted > 0 {
+		return errors.New("nothing was changed, because a retry omits " + describeOmitted(plan.messages.Omitted))
+	}
 	if plan.failures > 0 {
 		return errors.New("nothing can be retried, because the selection matches only " + describeFailuresWithoutPayload(plan.failures))
 	}
@@ -356,6 +364,11 @@ func (r *retryCommand) nothingToRetry(ctx context.Context, plan retryPlan) error
 		return fmt.Errorf("%w. --force ends a reservation only if you specify one event", err)
 	}
 	return err
+}
+
+func describeOmitted(count int64) string {
+	return fmt.Sprintf("%s that an operator has cancelled. To release such messages, specify one event, or select them with --error %q",
+		quantity(count, "message"), store.CancelReason)
 }
 
 func describeFailuresWithoutPayload(count int64) string {

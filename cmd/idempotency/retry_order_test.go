@@ -126,7 +126,7 @@ func TestRetryReportsAMissingOrderingKey(t *testing.T) {
 			{rename, "retry stripe evt_1 --last --yes", 1, "no place among the messages of an ordering key"},
 			{"", "list --dead", 0, "would run 1 dead letter without order"},
 			{"", "show stripe evt_1", 1, "have the event redelivered"},
-			{"", "retry --source stripe --yes", 0, "runs 1 message without order|Retried 1 dead letter"},
+			{"", "retry --source stripe --all --yes", 0, "runs 1 message without order|Retried 1 dead letter"},
 		})
 	})
 }

@@ -280,7 +280,7 @@ func TestOutageIsNoticedAsOneCauseAndRecovered(t *testing.T) {
 			{args: "doctor", status: exitFindings, want: "WARNING  failing-messages|are failing: 3."},
 			{args: "stats", want: "RETRYING|         3     0       -  \"shop\"|idempotency list --pending"},
 			{args: "list --pending -n 1", want: "4 pending messages, by reason:\n  3  later: order <id>: refused\n  1  (no failed attempt)\n"},
-			{args: "retry --source shop --rate 0 -y", want: "Retried 3 waiting messages."},
+			{args: "retry --source shop --all --rate 0 -y", want: "Retried 3 waiting messages."},
 		})
 		i.fixAndAssertEffects(append(ids, "new")...)
 		runSteps(t, i.dsn, []step{{args: "doctor", want: "Findings: 0"}})

@@ -13,9 +13,9 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -54,26 +54,12 @@ type selector struct {
 func (s *selector) addSelectionFlags(command *cobra.Command) {
 	s.addFlags(command)
 	s.addJSONFlag(command)
-	now := time.Now()
-	setText := func(target *string) func(string) error {
-		return onlyOnce(command, func(text string) error {
-			*target = text
-			return nil
-		})
-	}
-	setPeriod := func(target *period) func(string) error {
-		return onlyOnce(command, func(text string) (err error) {
-			*target, err = parsePeriod(text, now)
-			return err
-		})
-	}
 	flags := command.Flags()
-	flags.Func("source", "select the events of the source `NAME`", setText(&s.source))
+	flags.StringVar(&s.source, "source", "", "select the events of the source `NAME`")
 	addOrderingKeyFlag(command, &s.orderingKey, "select the messages with the ordering key `KEY`")
-	flags.Func("since", "select the events whose "+string(s.clock)+" is at or after `TIME`", setPeriod(&s.since))
-	flags.Func("until", "select the events whose "+string(s.clock)+" is at or before `TIME`", setPeriod(&s.until))
-	flags.Func("error", "select the events whose last error contains `TEXT`, in any case", setText(&s.errorText))
-	flags.BoolVar(&s.all, "all", false, "select every event")
+	addPeriodFlags(command, &s.since, &s.until, "select the events whose "+string(s.clock)+" is")
+	flags.StringVar(&s.errorText, "error", "", "select the events whose last error contains `TEXT`, in any case")
+	flags.BoolVar(&s.all, "all", false, "select every event, or every event of --source")
 	flags.BoolVar(&s.dryRun, "dry-run", false, "print the count without changing anything")
 	flags.BoolVarP(&s.yes, "yes", "y", false, "do not ask for confirmation")
 
@@ -85,37 +71,13 @@ func (s *selector) addSelectionFlags(command *cobra.Command) {
 	}
 }
 
-// onlyOnce makes a flag require exactly one value. Anything else would select events that the user did not mean.
-func onlyOnce(command *cobra.Command, set func(string) error) func(string) error {
-	given := false
-	return func(text string) error {
-		switch {
-		case sanitize.Trim(text) == "":
-			return errors.New("the value is empty")
-		case isFlagOf(command, text): // In "--error $UNSET --dry-run", the second flag has become the value of the first.
-			return errors.New("the value is missing")
-		case given:
-			return errors.New("the flag accepts only one value")
-		}
-		given = true
-		return set(text)
-	}
-}
-
-func isFlagOf(command *cobra.Command, word string) bool {
-	if name, isLong := strings.CutPrefix(word, "--"); isLong {
-		name, _, _ = strings.Cut(name, "=")
-		return command.Flags().Lookup(name) != nil
-	}
-	return len(word) == len("-y") && word[0] == '-' && command.Flags().ShorthandLookup(word[1:]) != nil
-}
-
 // checkSelection requires either an event or a selection.
 func (s *selector) checkSelection(command *cobra.Command, args []string) error {
 	hasSince := !s.since.start.IsZero()
 	hasUntil := !s.until.end.IsZero()
 	hasFilter := s.orderingKey != "" || s.errorText != "" || hasSince || hasUntil
 	hasSelection := s.all || s.source != "" || hasFilter
+	isUnattended := s.yes && !s.dryRun
 	switch {
 	case len(args) == 0 && !hasSelection:
 		return fmt.Errorf("%s requires an event, as [SOURCE] ID, or a selection: --source, --ordering-key, --since, --until, --error or --all", command.Name())
@@ -127,6 +89,9 @@ func (s *selector) checkSelection(command *cobra.Command, args []string) error {
 	case len(args) > 0:
 		_, err := keyOfArgs(command, s.source, args)
 		return err
+	case isUnattended && !s.all && !hasFilter: // This is what remains of "--source shop $UNSET --yes".
+		return fmt.Errorf("nothing was changed, because there is no event ID: to %s every event of the source %q without confirmation, add --all",
+			command.Name(), s.source)
 	case hasSince && hasUntil && !s.until.end.After(s.since.start):
 		return fmt.Errorf("--until (%s) must be later than --since (%s)", formatTime(s.until.start.UTC()), formatTime(s.since.start.UTC()))
 	}
@@ -164,6 +129,9 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 	}
 
 	typed, _ := keyOfArgs(command, s.source, args) // checkSelection has reported any error.
+	if err := s.rejectSourceAsID(command.Context(), typed); err != nil {
+		return target{}, err
+	}
 	event, err := s.findOneEvent(command, db, typed, tables)
 	if err != nil {
 		return target{}, err
@@ -173,6 +141,21 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 	}
 	selection := triage.Selection{Source: event.Key.Source, EventID: event.Key.EventID}
 	return target{selection: selection, event: &event, tables: tables}, nil
+}
+
+// rejectSourceAsID rejects what remains of "shop $UNSET". Some event may have the ID "shop", because senders choose their IDs.
+func (s *selector) rejectSourceAsID(ctx context.Context, typed store.Key) error {
+	name := trimKey(typed).EventID
+	mayBeSource := typed.Source == "" && idempotency.ValidateKey(name, "x") == nil
+	if !mayBeSource {
+		return nil
+	}
+	isSource, err := s.triage.HasEvents(ctx, name)
+	if err != nil || !isSource {
+		return err
+	}
+	return fmt.Errorf("nothing was changed, because %q is a source, not an event ID: "+
+		"specify both SOURCE and ID, or select all of its events with --source", name)
 }
 
 // findOneEvent returns the event that show would print. If there are several, it prints the command for each.
@@ -203,15 +186,8 @@ func (s *selector) findOneEvent(command *cobra.Command, db *gorm.DB, typed store
 	return events[0], nil
 }
 
-// unknownEvent adds to notFound what the result means for a change. It also recognizes a source or an ordering key in the place of
-// the ID.
+// unknownEvent adds to notFound what the result means for a change. It also recognizes an ordering key in the place of the ID.
 func (s *selector) unknownEvent(command *cobra.Command, typed store.Key, search idSearch, tables triage.Tables) error {
-	if search.wanted.Source == "" {
-		sources, _ := s.knownSources(command.Context()) // An error only loses the hint.
-		if name := search.wanted.EventID; slices.Contains(sources, name) {
-			return fmt.Errorf("nothing was changed, because %q is a source, not an event ID: add the ID, or select all of its events with --source", name)
-		}
-	}
 	if sequence, found := s.findOrderingKey(command.Context(), typed); found {
 		printSuggestions(command, []suggestion{
 			{purpose: "List the messages with this ordering key", line: s.orderingKeyLine("list", sequence)},

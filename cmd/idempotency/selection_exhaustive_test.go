@@ -73,7 +73,7 @@ func TestInvalidSelectionChangesNothing(t *testing.T) {
 			{words("github", "guid", "1"), words("quote an ID")},
 			{words("--since", "1h", "--until", "2h"), words("must be later than --since")},
 			{words("--since", "2999-01-01"), words("is in the future")},
-			{words("--source", "Shop"), words(`unknown source "Shop"`, `Did you mean "shop"?`)},
+			{words("--source", "Shop", "--all"), words(`unknown source "Shop"`, `Did you mean "shop"?`)},
 			{words("--source", "shop", "--error", "%"), words("there are no dead letters", `"shop" and an error that contains "%"`)},
 			{words("evt_404"), words(`event "evt_404" was not found`, "A discarded event leaves no record")},
 			{words("evt"), words("was not found")},

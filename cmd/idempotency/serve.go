@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"strconv"
@@ -106,7 +105,7 @@ func (s *serveCommand) run(command *cobra.Command, _ []string, db *gorm.DB) erro
 	defer stop()
 	fmt.Fprintf(stderr, "Serving the web UI at http://%s/\n", listener.Addr())
 	printNotes(command, s.exposureWarning(listener.Addr()))
-	s.warnIfUnmigrated(ctx, db, stderr)
+	s.warnIfUnmigrated(command, db)
 	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
@@ -171,9 +170,9 @@ func listenAddress(text string) string {
 
 // warnIfUnmigrated prints a warning for each problem with the schema. The server still starts, because the UI works as
 // soon as the migrations have been applied.
-func (a *application) warnIfUnmigrated(ctx context.Context, db *gorm.DB, stderr io.Writer) {
+func (a *application) warnIfUnmigrated(command *cobra.Command, db *gorm.DB) {
 	const timeout = 5 * time.Second
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(command.Context(), timeout)
 	defer cancel()
 	var warnings []string
 	pool, err := db.DB()
@@ -181,11 +180,9 @@ func (a *application) warnIfUnmigrated(ctx context.Context, db *gorm.DB, stderr 
 		warnings, err = migrations.Warnings(ctx, pool, migrations.WithTable(a.config.Table))
 	}
 	if err != nil && !errors.Is(err, context.Canceled) {
-		warnings = append(warnings, strings.ReplaceAll(err.Error(), "idempotency: ", ""))
+		warnings = append(warnings, strings.ReplaceAll(a.withTableHint(command, err).Error(), "idempotency: ", ""))
 	}
-	for _, warning := range warnings {
-		fmt.Fprintln(stderr, wrapText("warning: "+warning, terminalWidth(stderr)))
-	}
+	printWarnings(command, warnings)
 }
 
 // requestErrorLogger prints the errors of the web UI, whose pages refer to the log. The CLI's logger would discard them.

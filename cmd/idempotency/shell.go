@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"os"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -74,7 +75,8 @@ func (a *application) orderingKeyLine(subcommand string, sequence store.Sequence
 
 func (a *application) commandWords(subcommand string) []string {
 	words := []string{"idempotency", subcommand}
-	if a.config.Table != store.DefaultTable {
+	_, hasTableEnv := os.LookupEnv(tableEnv)
+	if a.config.Table != store.DefaultTable || hasTableEnv {
 		words = append(words, "--table", sanitize.ShellWord(a.config.Table))
 	}
 	return words

@@ -12,7 +12,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -92,6 +91,7 @@ func (s *showCommand) command() *cobra.Command {
 	s.config.Sources = make(map[string]idempotency.SourceConfig)
 	flags := command.Flags()
 	flags.Func("source", "the source's `NAME`, or NAME=AGE to set its retention", s.setSource)
+	markRepeatable(command, "source")
 	flags.StringVar(&s.bodyFile, "body", "", "compare the payload in `FILE` (- for stdin)")
 	flags.BoolVar(&s.showsPayload, "payload", false, "print the payload of a message in the inbox")
 	return command
@@ -100,14 +100,9 @@ func (s *showCommand) command() *cobra.Command {
 // setSource handles --source, which either selects a source as in list, or sets a retention as in sweep.
 func (s *showCommand) setSource(text string) error {
 	if strings.Contains(text, "=") {
-		name, source, err := parseSource(text)
-		s.config.Sources[name] = source
-		return err
+		return s.setSourceRetention(text)
 	}
-	switch {
-	case text == "":
-		return errors.New("the source is empty")
-	case s.source != "" && s.source != text:
+	if s.source != "" && s.source != text {
 		return errors.New("show accepts only one source")
 	}
 	s.source = text
@@ -128,9 +123,9 @@ func (s *showCommand) checkArgs(command *cobra.Command, args []string) error {
 // checkKeyArgs rejects a blank SOURCE or ID, which usually comes from an unset shell variable.
 func checkKeyArgs(args []string) error {
 	switch {
-	case sanitize.Trim(args[len(args)-1]) == "":
+	case isBlank(args[len(args)-1]):
 		return errors.New("the event ID is empty")
-	case sanitize.Trim(args[0]) == "":
+	case isBlank(args[0]):
 		return errors.New("the source is empty")
 	}
 	return nil
@@ -138,7 +133,7 @@ func checkKeyArgs(args []string) error {
 
 func (s *showCommand) run(command *cobra.Command, args []string, db *gorm.DB) error {
 	typed, _ := keyOfArgs(command, s.source, args) // checkArgs has reported any error.
-	body, err := readPayload(command.InOrStdin(), s.bodyFile)
+	body, err := awaitPayload(command, s.bodyFile)
 	if err != nil {
 		return fmt.Errorf("--body: %w", err)
 	}

@@ -27,11 +27,11 @@ func printEventTable(out io.Writer, columns int, events []triage.Record) {
 			continue
 		}
 		rows = append(rows, keyRow(store.KeySummary{
-			Key:        event.Key,
-			ClaimedAt:  event.Row.ClaimedAt.UTC(),
-			Complete:   event.Row.CompletedAt != nil,
-			Status:     event.Row.Status,
-			BodyPrefix: event.Row.Body,
+			Key:       event.Key,
+			ClaimedAt: event.Row.ClaimedAt.UTC(),
+			Complete:  event.Row.CompletedAt != nil,
+			Status:    event.Row.Status,
+			BodySize:  int64(len(event.Row.Body)),
 		}))
 	}
 	printRows(out, columns, rows)

@@ -3,12 +3,31 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
+
+// withTableHint suggests --table if a command has failed without it, and the default table is missing or is not a keys table. The error
+// alone advises a migration, which would create a second table.
+func (a *application) withTableHint(command *cobra.Command, err error) error {
+	if !isFinding(err) || command.Flags().Changed("table") {
+		return err
+	}
+	const timeout = 5 * time.Second // The table may be locked.
+	ctx, cancel := context.WithTimeout(command.Context(), timeout)
+	defer cancel()
+	if _, keysErr := a.admin.Sources(ctx); !errors.Is(keysErr, store.ErrSchema) {
+		return err
+	}
+	return fmt.Errorf("%w. If the application sets Config.Table, pass that name as --table or %s instead", err, tableEnv)
+}
 
 // The failures table and the inbox table may each be missing, or unreadable for the role. Lookups work without them,
 // and report what they could not see.

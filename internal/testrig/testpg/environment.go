@@ -19,5 +19,6 @@ func init() {
 	}
 	pgserver.UnsetClientVariables()
 	_ = os.Unsetenv("DATABASE_URL") // These fail only for an invalid name.
+	_ = os.Unsetenv("IDEMPOTENCY_TABLE")
 	_ = os.Setenv(clearedVariable, "on")
 }

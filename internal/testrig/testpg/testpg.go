@@ -3,7 +3,7 @@
 //
 // If IDEMPOTENCY_TEST_DATABASES includes postgres, a missing server fails the test instead.
 //
-// Importing the package removes DATABASE_URL and the PG* variables from the environment.
+// Importing the package removes DATABASE_URL, IDEMPOTENCY_TABLE and the PG* variables from the environment.
 package testpg
 
 import (
