@@ -8,13 +8,13 @@ import (
 
 var plainShellWord = regexp.MustCompile(`^[\w./:@+-]+$`)
 
-// ShellWord quotes text for a POSIX shell. Providers control event IDs, so characters that are unsafe to display are
-// written as escape sequences.
+// ShellWord quotes text for a POSIX shell. Providers control event IDs, so invisible characters are written
+// as escape sequences.
 func ShellWord(text string) string {
 	if plainShellWord.MatchString(text) {
 		return text
 	}
-	if Text(text) == text {
+	if !hasInvisible(text) {
 		return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 	}
 	var escaped strings.Builder
