@@ -44,17 +44,27 @@ func (a Admin) SearchKeys(ctx context.Context, filter store.Filter, windows []in
 		if filter.MatchesAllKeys() {
 			return r.searchNewest(filter, []int{filter.Limit})
 		}
-		keys, conclusive, err := r.searchPrimaryKey(filter)
-		if err != nil || conclusive {
-			return store.KeyPage{Keys: keys}, err
+		byTime := func(filter store.Filter) (store.KeyPage, error) { return r.searchNewest(filter, windows) }
+		byPrefix := func(filter store.Filter) ([]store.KeySummary, error) {
+			keys, _, err := r.searchPrimaryKey(filter, filter.EventID)
+			return keys, err
 		}
-		return r.searchNewest(filter, windows)
+		if filter.Source != "" || filter.EventID == "" { // A small source can be read in full.
+			keys, conclusive, err := r.searchPrimaryKey(filter, "")
+			if err != nil || conclusive {
+				return store.KeyPage{Keys: keys}, err
+			}
+		}
+		if filter.EventID == "" {
+			return byTime(filter)
+		}
+		return store.SearchByID(filter, byTime, byPrefix)
 	})
 }
 
-// searchPrimaryKey finds keys of any age that have the prefix. If there are none and the source is small, it matches
-// the event ID as a substring instead. Its result is inconclusive if it would have to read too many keys.
-func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, conclusive bool, err error) {
+// searchPrimaryKey applies a filter to the keys of any age that have a prefix. Its result is empty and inconclusive if it
+// would have to read too many keys.
+func (r Reader) searchPrimaryKey(filter store.Filter, prefix string) (keys []store.KeySummary, conclusive bool, err error) {
 	sources := []string{filter.Source}
 	if filter.Source == "" {
 		sources, err = r.ListSources()
@@ -65,22 +75,12 @@ func (r Reader) searchPrimaryKey(filter store.Filter) (keys []store.KeySummary, 
 	if len(sources) == 0 {
 		return nil, true, nil
 	}
-	if filter.EventID == "" && len(sources) == store.MaxSources {
+	if prefix == "" && len(sources) == store.MaxSources {
 		return nil, false, nil // Only the search by time covers the remaining sources.
 	}
 
-	near := isAmong("source", sources).and(eventIDStartsWith(filter.EventID))
+	near := isAmong("source", sources).and(eventIDStartsWith(prefix))
 	count, err := r.countUpTo(ForcePrimaryKey, near, MaxPrefixMatches+1)
-	if err != nil {
-		return nil, false, err
-	}
-	if count == 0 && filter.EventID != "" {
-		if filter.Source == "" {
-			return nil, false, nil
-		}
-		near = isAmong("source", sources)
-		count, err = r.countUpTo(ForcePrimaryKey, near, MaxPrefixMatches+1)
-	}
 	if err != nil || count > MaxPrefixMatches {
 		return nil, false, err
 	}

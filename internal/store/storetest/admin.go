@@ -139,11 +139,12 @@ func (f *fixture) listKeys(filter store.Filter) []store.KeySummary {
 	for {
 		page, err := f.admin().ListKeys(f.ctx, filter)
 		f.noError("ListKeys", err)
-		keys = append(keys, page.Keys...)
-		if len(page.Keys) >= filter.Limit || page.SearchedBackTo.IsZero() {
+		searched := page.Searched()
+		keys = append(keys, searched...)
+		if len(searched) >= filter.Limit || page.SearchedBackTo.IsZero() {
 			return keys
 		}
-		filter.Limit -= len(page.Keys)
+		filter.Limit -= len(searched)
 		filter.Before = store.Cursor{Time: page.SearchedBackTo}
 	}
 }

@@ -104,28 +104,24 @@ func testFiltersCompareBytes(f *fixture) {
 		failed[i] = failureOf(store.Key{Source: "failed", EventID: id}, time.Hour, "failed")
 	}
 	f.writeFailures(failed...)
-	matching := func(matches func(id, part string) bool, part string) []string {
-		return slices.DeleteFunc(slices.Sorted(slices.Values(eventIDs)), func(id string) bool { return !matches(id, part) })
+	matching := func(part string) []string {
+		return slices.DeleteFunc(slices.Sorted(slices.Values(eventIDs)), func(id string) bool { return !strings.Contains(id, part) })
 	}
 
 	for _, part := range []string{"a_", "_", "%", `\`, "'", `"`, "?", "*", "ab", "ab ", "B", "7", "07", "1e3", "é", "É", "cafe", "x", "😀", "2026-01-02"} {
-		want := matching(strings.HasPrefix, part)
-		if len(want) == 0 {
-			want = matching(strings.Contains, part)
-		}
 		var got []string
 		for _, key := range f.listKeys(store.Filter{EventID: part, Since: now().Add(-time.Minute), Limit: 100}) {
 			got = append(got, key.Key.EventID)
 		}
 		slices.Sort(got)
-		wantSlice(f, "keys for "+part, got, want)
+		wantSlice(f, "keys for "+part, got, matching(part))
 
 		got = nil
 		for _, failure := range f.listFailures(store.Filter{EventID: part, Limit: 100}) {
 			got = append(got, failure.Key.EventID)
 		}
 		slices.Sort(got)
-		wantSlice(f, "failures for "+part, got, matching(strings.Contains, part))
+		wantSlice(f, "failures for "+part, got, matching(part))
 	}
 
 	for _, source := range []string{"SOURCE", "source ", "sourc", "sourc_"} {
@@ -147,7 +143,7 @@ func testFilterComponent(f *fixture) {
 		f.insert(agedKey(f.key(id), 10*time.Second, day))
 		f.writeFailures(failureOf(store.Key{Source: "failed", EventID: id}, time.Hour, "failed"))
 	}
-	// With an EventID that is not a prefix, ListKeys searches by time instead of by key.
+	// With an EventID, ListKeys searches by time instead of by key.
 	for _, filter := range []store.Filter{{}, {Source: f.source}, {EventID: "_1"}} {
 		filter.Component = "é_1"
 		filter.Limit = 100
