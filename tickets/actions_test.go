@@ -1,7 +1,6 @@
 package tickets_test
 
 import (
-	"context"
 	"encoding/base64"
 	"errors"
 	"net/http"
@@ -26,7 +25,7 @@ func TestRetryAnEventAGroupAndAFilter(t *testing.T) {
 		h := i.ui(allEnabled)
 		clear(i.errors)
 
-		form := confirm(t, h, link(t, h, "/?id=gh-1", "<main>", "Retry"), "Retry 1 dead letter?")
+		form := confirm(t, h, link(t, h, "/?id=gh-1+77", "<main>", "Retry"), "Retry 1 dead letter?")
 		i.wantTypicalDead()
 		submit(t, h, form, "Retried 1 message<", "Pending.")
 		i.wantDead("gh-2 77", "sh-1", "sh-2", "sh-3")
@@ -82,7 +81,8 @@ func TestActionOnOneOfSeveralPayloads(t *testing.T) {
 	})
 }
 
-// An action applies only to the events that its confirmation has counted, however often the form is sent.
+// An action applies only to the events that its confirmation has counted, however often the form is sent, and to whichever
+// server.
 func TestActionIsBoundToItsConfirmation(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -95,10 +95,10 @@ func TestActionIsBoundToItsConfirmation(t *testing.T) {
 
 		submit(t, h, retry, "Retried 1 message<")
 		i.wantDead("later")
-		submit(t, h, retry, "Nothing was left to retry")
+		submit(t, i.ui(allEnabled), retry, "Nothing was left to retry")
 
 		i.work() // The bug is not fixed.
-		submit(t, h, retry, "Nothing was left to retry")
+		submit(t, i.ui(allEnabled), retry, "Nothing was left to retry")
 		submit(t, h, discard, "Nothing was left to discard")
 		i.wantDead("counted", "later")
 	})
@@ -246,23 +246,6 @@ func TestActionsAreLogged(t *testing.T) {
 		if strings.Contains(logged, "XTS") || strings.Contains(logged, "payload-4242") {
 			t.Errorf("got a log with an error or a payload:\n%s", logged)
 		}
-	})
-}
-
-func TestInterruptedActionCanBeRepeated(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		i := newTypicalIncident(t)
-		h := i.ui(allEnabled)
-		form := confirm(t, h, "/?confirm=retry&dead", "Retry 5 dead letters?")
-		ended, cancel := context.WithCancel(t.Context())
-		cancel()
-		w := serve(h, newPost("/", form.Encode()).WithContext(ended))
-		checkPages(t, h, []pageCheck{{target: "/" + w.Header().Get("Location"), want: []string{"An error stopped the action"}}})
-		if want := "stopped, changed=0"; !strings.Contains(i.log.String(), want) {
-			t.Errorf("got a log without %q:\n%s", want, &i.log)
-		}
-		submit(t, h, form, "Retried 5 messages<")
 	})
 }
 

@@ -8,6 +8,7 @@ import (
 	"html"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"os"
 	"os/exec"
 	"strings"
@@ -29,12 +30,13 @@ const frame = `<iframe src="%s" width="%d" height="900" onload="
 // A browser shows stored markup as text, applies the page's style sheet, and fits the page on a phone.
 func TestPageInABrowser(t *testing.T) {
 	t.Parallel()
+	const script = "<script>document.title = 1</script>"
 	var frames string
 	var want []string
 	for _, width := range []int{360, 1200} {
-		for query, title := range map[string]string{"": "Events", "id=%3Cscript": "<script>document.title = 1</script> – Events", "id=lost": "lost-1 – Events"} {
+		for query, title := range map[string]string{"": "Events", "id=" + url.QueryEscape(script): script + " – Events", "id=lost-1": "lost-1 – Events"} {
 			frames += fmt.Sprintf(frame, "/admin/events?"+query, width)
-			want = append(want, fmt.Sprintf(`%d {"title":%q,"foreign":0,"styled":true,"fits":true,"found":%t}`, width, title, query != "id=lost"))
+			want = append(want, fmt.Sprintf(`%d {"title":%q,"foreign":0,"styled":true,"fits":true,"found":%t}`, width, title, query != "id=lost-1"))
 		}
 	}
 	mux := http.NewServeMux()
@@ -186,8 +188,35 @@ func TestOrderingKeyInABrowser(t *testing.T) {
 	}
 }
 
+const overlaps = `
+	for (const query of ['', '?dead', '?pending', '?failed', '?id=sh-1']) {
+		await step(() => frame.src = '/admin/events' + query);
+		for (const cell of frame.contentDocument.querySelectorAll('td:not(.response)')) {
+			if (cell.scrollWidth > cell.clientWidth) document.body.append('[' + cell.className + ' is too wide]');
+		}
+	}
+`
+
+func TestEnlargedTextStaysInItsColumnInABrowser(t *testing.T) {
+	t.Parallel()
+	i := newTypicalIncident(t)
+	i.addKeys("sh-10")
+	mux := http.NewServeMux()
+	mux.Handle("/admin/events", i.ui(allEnabled))
+	mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, operator, 1280, overlaps) })
+	server := httptest.NewServer(mux)
+	defer server.Close()
+
+	const want = "[Unprocessed events][Unprocessed events][5 dead letters][1 pending message][3 unresolved failures][Exactly this ID]"
+	for _, setting := range []string{"minimumFontSize=24", "defaultFontSize=24"} {
+		if dom := browse(t, server.URL, "--blink-settings="+setting); !strings.Contains(dom, want+"</body>") {
+			t.Errorf("%s: got a DOM that does not end with %s:\n%s", setting, want, dom)
+		}
+	}
+}
+
 // browse returns Chromium's DOM after all frames have loaded.
-func browse(t *testing.T, address string) string {
+func browse(t *testing.T, address string, flags ...string) string {
 	t.Helper()
 	args := []string{
 		"--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update",
@@ -196,7 +225,7 @@ func browse(t *testing.T, address string) string {
 	if os.Geteuid() == 0 { // Chromium does not start as root otherwise.
 		args = append([]string{"--no-sandbox"}, args...)
 	}
-	command := exec.CommandContext(t.Context(), "chromium", args...)
+	command := exec.CommandContext(t.Context(), "chromium", append(flags, args...)...)
 	var messages strings.Builder
 	command.Stderr = &messages
 	dom, err := command.Output()

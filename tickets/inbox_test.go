@@ -60,8 +60,8 @@ func TestSearchFindsMessages(t *testing.T) {
 		i := newTypicalIncident(t)
 		i.check(i.inbox.Add(i.db, inbox.Message{Source: "unhandled ", ID: "fresh"}))
 		checkPages(t, i.ui(tickets.Options{ShowErrors: true}), []pageCheck{
-			{target: "/?id=gh-1", want: []string{"Dead letter.", "<bdi>gh-1 77<", "<dt>Attempts</dt><dd>1<", "unknown currency XTS"}, notWant: []string{"Next attempt"}},
-			{target: "/?id=waitin", want: []string{"Pending.", "Next attempt", "Last failure", "gateway timeout"}},
+			{target: "/?id=gh-1+77", want: []string{"Dead letter.", "<bdi>gh-1 77<", "<dt>Attempts</dt><dd>1<", "unknown currency XTS"}, notWant: []string{"Next attempt"}},
+			{target: "/?id=sh-waiting", want: []string{"Pending.", "Next attempt", "Last failure", "gateway timeout"}},
 			{target: "/?id=fresh", want: []string{"Pending.", "<dt>Attempts</dt><dd>0<"}, notWant: []string{"Last error", "idempotency retry"}},
 			{target: "/?event=fresh&source=unhandled+", want: []string{"Pending."}},
 			{target: "/?event=sh-2&source=shopify", want: []string{"no customer\nsecond line"}},
@@ -131,7 +131,7 @@ func TestPagesPrintCommandsIfActionsAreOff(t *testing.T) {
 		i.kill("github", "other", "-it's $HOME")
 		h := i.ui(tickets.Options{ShowErrors: true})
 		checkPages(t, h, []pageCheck{
-			{target: "/?id=HOME", want: []string{`idempotency retry -- github &#39;-it&#39;\&#39;&#39;s $HOME&#39;<`, "idempotency show --payload -- github"}},
+			{target: "/?id=-it%27s+$HOME", want: []string{`idempotency retry -- github &#39;-it&#39;\&#39;&#39;s $HOME&#39;<`, "idempotency show --payload -- github"}},
 			{target: "/?id=evt_1", want: []string{"idempotency discard stripe evt_1<"}, notWant: []string{"idempotency retry"}},
 			{target: "/?dead", want: []string{"idempotency retry --all<", "idempotency discard --all<"}},
 			{target: "/?failed", want: []string{"Actions are off"}, notWant: []string{"idempotency discard"}},

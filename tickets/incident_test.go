@@ -24,7 +24,10 @@ import (
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
-var allEnabled = tickets.Options{AllowActions: true, ShowPayloads: true}
+var (
+	allEnabled  = tickets.Options{AllowActions: true, ShowPayloads: true}
+	noneEnabled = tickets.Options{}
+)
 
 // incident is an application with an inbox, whose handlers fail until they are fixed.
 type incident struct {

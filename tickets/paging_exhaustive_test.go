@@ -72,11 +72,9 @@ func TestTotals(t *testing.T) {
 				{target: "/?source=many", want: []string{"Showing 5 of 1,000&#43;<", "Showing 50 of 1,000&#43;<"}},
 				{target: "/?source=few&before=2999-01-01T00:00:00Z", want: []string{"Showing 50 of 50 remaining<"}},
 				{target: "/?failed&source=limit&before=2999-01-01T00:00:00Z", want: []string{">1,000 unresolved failures<", "Showing 50<"}},
-				{target: "/?id=evt_99", want: []string{">22 total<"}},
+				{target: "/?id=evt_99", want: []string{"Exactly this ID", ">20 total<"}},
 				{target: "/?failed&source=few", want: []string{">50 unresolved failures<"}, notWant: []string{"Next page"}},
 				{target: "/?failed&source=many", want: []string{">1,001 unresolved failures<", "Next page"}},
-
-				// This source is not in the menu, because its failure is not among the newest 1,000.
 				{target: "/?source=old&id=nothing", want: []string{"No events match"}, notWant: []string{"Unknown source"}},
 			})
 		})

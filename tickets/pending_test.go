@@ -55,7 +55,7 @@ func TestCancelAnEventAGroupAndAPeriod(t *testing.T) {
 		submit(t, h, confirm(t, h, link(t, h, "/?pending", "gateway timeout", "Cancel"), "Cancel 1 pending message?"), "Cancelled 1 message<")
 		i.wantDead("failing", "single")
 		form := confirm(t, h, link(t, h, recent, "<main>", "Cancel all matching"), "Cancel 2 pending messages?")
-		submit(t, h, form, "Cancelled 1 message<", "reached 1 counted message first", "Still pending: 1 message")
+		submit(t, h, form, "Cancelled 1 message<", "Still pending: 1 message")
 		i.wantDead("failing", "recent", "single")
 		checkPages(t, h, []pageCheck{{target: "/?confirm=retry&dead", want: []string{"This omits 3 cancelled messages"}}})
 	})

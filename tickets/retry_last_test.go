@@ -29,7 +29,8 @@ func TestRetryLastMovesAnEventOnce(t *testing.T) {
 			form := confirm(t, h, link(t, h, paidPage, "<main>", "Retry last"), "Retry 1 message last?")
 			submit(t, h, form, "Moved and retried 1 message<", "Held back.")
 			i.check(i.inbox.Add(i.db, inbox.Message{Source: "shopify", ID: "shipped", OrderingKey: "1234"}))
-			submit(t, h, form, "Nothing was left to retry last")
+			submit(t, h, form, "Moved and retried 1 message<")
+			submit(t, i.ui(allEnabled), form, "Nothing was left to retry last")
 			clear(i.errors)
 			i.work()
 			if want := []string{"created", "paid", "shipped"}; !slices.Equal(i.processed, want) {
@@ -65,7 +66,7 @@ func TestRetryLastKeepsTheGuardsOfARetry(t *testing.T) {
 		submit(t, h, form, "Moved and retried 1 message<")
 
 		execSQL(t, i.db, "UPDATE idempotency_keys_inbox SET running = TRUE, run_at = '2100-01-01 00:00:00.000000' WHERE event_id = 'paid'")
-		w := serve(h, newPost("/", form.Encode()))
+		w := serve(i.ui(allEnabled), newPost("/", form.Encode()))
 		if w.Code != http.StatusConflict || !strings.Contains(w.Body.String(), "is running") {
 			t.Errorf("got status %d for a running message, want 409:\n%s", w.Code, w.Body)
 		}

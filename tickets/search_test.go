@@ -47,7 +47,7 @@ func TestSources(t *testing.T) {
 		checkPages(t, tickets.Handler(db), []pageCheck{
 			{target: "/?source=stripe", want: []string{`<option value="slack">`}},
 			{target: "/?source=slack", want: []string{"Ev1"}, notWant: []string{"Unknown source"}},
-			{target: "/?source=+stripe%0A", want: []string{"evt_1", `<option value="stripe" selected>`}},
+			{target: "/?source=+stripe%0A", want: []string{"Unknown source", `Did you mean <a href="?source=stripe">`}},
 			{
 				target: "/?source=Stripe&id=evt_1",
 				want:   []string{"Unknown source", `Did you mean <a href="?id=evt_1&amp;source=stripe">`, `<option value="Stripe" selected>`},
@@ -81,7 +81,7 @@ func TestSearchFormSelectsOnlyAChosenSource(t *testing.T) {
 	})
 }
 
-// White space around an ID is ignored, unless it is part of a stored ID.
+// A search ignores the white space around an ID. The address of an event does not.
 func TestEventIDWithWhiteSpace(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -92,7 +92,7 @@ func TestEventIDWithWhiteSpace(t *testing.T) {
 		))
 		checkPages(t, tickets.Handler(db), []pageCheck{
 			{target: "/?id=%EF%BB%BF+evt_1%C2%A0%0D%0A", want: []string{"Processed"}},
-			{target: "/?source=stripe&event=%09evt_1+", want: []string{"Processed"}},
+			{target: "/?source=stripe&event=%09evt_1+", want: []string{"Not found"}},
 			{target: "/?event=+evt_1", want: []string{"Processed"}},
 			{target: "/?source=shop&event=order", want: []string{"plain body"}},
 			{target: "/?source=shop&event=order+", want: []string{"padded body"}},

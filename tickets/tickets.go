@@ -7,6 +7,9 @@
 // error, and which transaction is processing it. The overview has charts of processed and failed events per hour, the
 // failures, pending messages and dead letters of each source, and the findings of package doctor. Times are in UTC.
 //
+// A search lists the events with exactly its ID first, and then those whose ID contains it. An ID with extra spaces or
+// invisible characters is shown in quotes, such as "ord 1 " or "ord\u00a01". You can search for it in that form.
+//
 // [Handler] is read-only. [NewHandler] can also show payloads, and retry, cancel or discard events. The command
 // "idempotency serve" runs the same UI without your application. The package imports GORM, but no database driver.
 //
@@ -32,8 +35,8 @@
 // # Middleware and proxies
 //
 // Actions are POST requests that [http.CrossOriginProtection] guards, so exempt the route from middleware that requires
-// a CSRF token. Without HTTPS, a reverse proxy must preserve the Host header, with its port. An action runs within one
-// request, so use the CLI if a proxy would time out.
+// a CSRF token. Without HTTPS, a reverse proxy must preserve the Host header, with its port. An action continues if its
+// request times out, and the log has its result.
 //
 // # Limits
 //

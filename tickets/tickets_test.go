@@ -5,6 +5,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -79,15 +80,17 @@ func TestPage(t *testing.T) {
 			"mysql":    {"In flight.", "Held by", "transaction"},
 			"sqlite":   {"No events match this ID.", "cannot show events that are in flight"},
 		}[testdb.Of(t).Name]
+		script := "/?id=" + url.QueryEscape("<script>document.title = 1</script>")
 		withFrozenClock(t, dsn, func(t *testing.T, h http.Handler) {
 			for target, want := range map[string][]string{
 				"/":                               {"3 events in the last 24 hours", "per hour (UTC)", "<rect ", "lost-1", "evt_1", `409 &lt;img`, "about 5 keys"},
-				"/any/path?id=evt_":               {"<h2 class=\"eventid\"><bdi>evt_1<", "Processed</strong> 1 hour ago", "&#34;order&#34;: 1"},
-				"/?id=t_1":                        {"Processed"},
-				"/?id=lost":                       {"has not been processed", "<dd>3</dd>", "2026-01-02 03:04:05 UTC", "&lt;u&gt;no customer"},
+				"/any/path?id=evt_1":              {"<h2 class=\"eventid\"><bdi>evt_1<", "Processed</strong> 1 hour ago", "&#34;order&#34;: 1"},
+				"/?id=t_1":                        {"?event=evt_1&amp;source=stripe"},
+				"/?id=lost-1":                     {"has not been processed", "<dd>3</dd>", "2026-01-02 03:04:05 UTC", "&lt;u&gt;no customer"},
 				"/?id=held-1":                     held,
 				"/?event=held-1&source=stripe":    held[1:],
-				"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
+				"/?id=%3Cscript":                  {"&lt;script&gt;document.title", "&lt;img src=x", "&lt;i&gt;shop"},
+				script:                            {"&lt;script&gt;document.title", "&lt;b&gt;note&lt;/b&gt;", "&lt;img src=x", "&lt;i&gt;shop"},
 				"/?id=twice":                      {"?event=twice&amp;source=shop", "?event=twice&amp;source=github", "incomplete"},
 				"/?event=binary&source=shop":      {"body is binary"},
 				"/?event=twice&source=github":     {"writes may be missing"},

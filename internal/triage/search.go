@@ -32,6 +32,9 @@ func (e Event) Cursor() Cursor { return Cursor{Time: e.FailedAt, Key: e.Key, Bod
 // event returns an event at the cursor.
 func (c Cursor) event() Event { return Event{FailedAt: c.Time, Key: c.Key, BodyHash: c.BodyHash} }
 
+// IsSame reports whether two events describe the same message, or the same failure.
+func (e Event) IsSame(other Event) bool { return e.messageID() == other.messageID() }
+
 // IsZero reports whether the cursor selects the first page.
 func (c Cursor) IsZero() bool { return c.Time.IsZero() }
 
@@ -86,6 +89,21 @@ func (t Triage) List(ctx context.Context, selection Selection, before Cursor, li
 		scanned++
 	}
 	return page, nil
+}
+
+// UnprocessedSources returns the sources that have messages or unresolved failures, with repeats. It omits a table that
+// cannot be read in time.
+func (t Triage) UnprocessedSources(ctx context.Context) []string {
+	var sources []string
+	messages, _ := t.countMessages(ctx)
+	for _, counted := range messages {
+		sources = append(sources, counted.Source)
+	}
+	failures, _ := t.Admin.CountFailures(ctx, time.Now())
+	for _, counted := range failures {
+		sources = append(sources, counted.Source)
+	}
+	return sources
 }
 
 // HasEvents reports whether a source has a key, an unresolved failure or a message, in the tables that can be read.

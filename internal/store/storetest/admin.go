@@ -83,7 +83,7 @@ func testListKeys(f *fixture) {
 	}{
 		"all":       {want: all},
 		"source":    {filter: store.Filter{Source: "b"}, want: all[:2]},
-		"prefix":    {filter: store.Filter{EventID: "evt_"}, want: tied},
+		"prefix":    {filter: store.Filter{EventID: "evt_"}, want: all[1:]},
 		"substring": {filter: store.Filter{EventID: "west"}, want: all[:1]},
 		"wildcard":  {filter: store.Filter{EventID: "%"}, want: all[4:]},
 		"case":      {filter: store.Filter{EventID: "EVT"}, want: nil},

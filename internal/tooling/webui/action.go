@@ -6,12 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/logline"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -95,21 +95,15 @@ func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	// These are warnings, because GORM's default level omits information. The first remains if the process is killed.
-	logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: started", request)
-	result, err := h.run(ctx, request)
-	result.Action = request.action
-	result.Interrupted = err != nil
-	if err != nil {
-		logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: stopped, changed=%d skipped=%d: %v", request, result.Changed, result.Skipped, err)
-	} else {
-		logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: finished, changed=%d skipped=%d", request, result.Changed, result.Skipped)
-	}
+	// The action outlives its request, because a browser abandons that at the second click of a double click.
+	result, err := h.submissions.once(r.PostForm, func() (actionResult, error) { return h.run(context.WithoutCancel(ctx), request) })
 	var rejection *requestError
 	if errors.As(err, &rejection) {
 		h.renderError(ctx, w, h.newPage(ctx), "Action rejected", rejection)
 		return
 	}
+	result.Action = request.action
+	result.Interrupted = err != nil
 
 	// The URL stays relative. http.Redirect would add the request's path, which a router or a proxy may have changed.
 	w.Header().Set("Location", "?"+strings.TrimPrefix(request.ReturnURL, "?")+"&"+result.query().Encode())
@@ -123,6 +117,9 @@ type actionRequest struct {
 	action     *action
 	force      bool
 	remoteAddr string
+
+	// shown is the number on the button. Unlike Count, it excludes the events that a retry omits.
+	shown int64
 }
 
 func (h handler) parseAction(r *http.Request) (actionRequest, error) {
@@ -134,6 +131,7 @@ func (h handler) parseAction(r *http.Request) (actionRequest, error) {
 		return actionRequest{}, err
 	}
 	request := actionRequest{order: confirmed, action: actionNamed(confirmed.Action), force: r.PostForm.Get("force") == "yes", remoteAddr: r.RemoteAddr}
+	request.shown, _ = strconv.ParseInt(r.PostForm.Get("shown"), 10, 64) // It affects only the description of the result.
 	return request, h.config.checkErrorAccess(confirmed.Selection)
 }
 
@@ -143,6 +141,9 @@ func (h handler) checkOrder(ctx context.Context, t triage.Triage, confirmed orde
 	reject := func(reason string) error {
 		message := "Nothing was changed, because " + reason + ". Go back, reload the page and confirm again."
 		return &requestError{status: http.StatusConflict, message: message}
+	}
+	if _, err := t.Tables(ctx); err != nil { // Otherwise an outage would leave it open whether a cancellation has begun.
+		return err
 	}
 	if confirmed.Database != h.config.Database {
 		isSameDatabase, err := t.HasCountedEvent(ctx, confirmed.Selection)
@@ -160,29 +161,64 @@ func (h handler) checkOrder(ctx context.Context, t triage.Triage, confirmed orde
 	return err
 }
 
-// run returns the counts of the result, also with an error.
+// run carries out an order, and logs it. It returns the counts of the result, also with an error.
 func (h handler) run(ctx context.Context, request actionRequest) (actionResult, error) {
-	t, err := triage.Of(h.db)
+	// These are warnings, because GORM's default level omits information. The first remains if the process is killed.
+	logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: started", request)
+	result, err := h.checkAndChange(ctx, request)
 	if err != nil {
-		return actionResult{}, err
+		logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: stopped, changed=%d skipped=%d: %v", request, result.Changed, result.Skipped, err)
+	} else {
+		logline.Warnf(ctx, h.db.Logger, "idempotency web UI: %v: finished, changed=%d skipped=%d", request, result.Changed, result.Skipped)
 	}
-	if err := h.checkOrder(ctx, t, request.order); err != nil {
-		return actionResult{}, err
+	return result, err
+}
+
+// checkAndChange returns a requestError if it has certainly changed nothing.
+func (h handler) checkAndChange(ctx context.Context, request actionRequest) (actionResult, error) {
+	t, err := triage.Of(h.db)
+	if err == nil {
+		err = h.checkOrder(ctx, t, request.order)
 	}
+	if err != nil {
+		return actionResult{}, notStarted(err)
+	}
+	var done triage.Counts
 	retryOptions := triage.RetryOptions{Force: request.force, Rate: triage.DefaultRate}
 	switch request.action {
-	case retryAction:
-		done, err := t.Retry(ctx, request.Selection, retryOptions)
-		return actionResult{Changed: done.Total(), Skipped: done.Expired}, err
-	case retryLastAction:
-		done, err := retryLast(ctx, t, request.Selection, retryOptions)
-		return actionResult{Changed: done.Total(), Skipped: done.Expired}, err
 	case cancelAction:
-		done, err := t.Cancel(ctx, request.Selection, triage.CancelOptions{Limit: request.Count})
-		return actionResult{Changed: done.Cancelled, Skipped: done.Remaining.Total(), Missed: max(request.Count-done.Cancelled, 0)}, err
+		return cancel(ctx, t, request.order)
+	case retryAction:
+		done, err = t.Retry(ctx, request.Selection, retryOptions)
+	case retryLastAction:
+		done, err = retryLast(ctx, t, request.Selection, retryOptions)
+	default:
+		done, err = t.Discard(ctx, request.Selection, nil)
 	}
-	done, err := t.Discard(ctx, request.Selection, nil)
-	return actionResult{Changed: done.Total()}, err
+	return actionResult{Changed: done.Total(), Skipped: done.Expired, Missed: request.shown - done.Total() - done.Expired}, err
+}
+
+// notStarted explains an error that has occurred before the first change. The cause remains in the chain, for the log.
+func notStarted(cause error) error {
+	if errors.As(cause, new(*requestError)) {
+		return cause
+	}
+	message := "Nothing was changed. " + describeError(cause) + " Once that is fixed, go back and confirm again."
+	return store.Mark(cause, &requestError{status: http.StatusInternalServerError, message: message})
+}
+
+func cancel(ctx context.Context, t triage.Triage, confirmed order) (actionResult, error) {
+	done, err := t.Cancel(ctx, confirmed.Selection, triage.CancelOptions{Limit: confirmed.Count})
+	result := actionResult{Changed: done.Cancelled, Skipped: done.Remaining.Total()}
+	if err != nil || done.Cancelled == confirmed.Count {
+		return result, err
+	}
+	counted := confirmed.Selection
+	counted.Kinds = triage.AllPending
+	counted.ReceivedUntil = counted.Counted.Receipt.Add(time.Microsecond)
+	stillPending, err := t.Count(ctx, counted, nil)
+	result.Missed = confirmed.Count - done.Cancelled - stillPending.Total()
+	return result, err
 }
 
 // String describes the request for the log, on one line. It omits the error filter's text and the payload's hash.
@@ -223,54 +259,4 @@ func (r actionRequest) String() string {
 	addFlag("force", r.force)
 	addText("remote", r.remoteAddr)
 	return strings.Join(words, " ")
-}
-
-// actionResult is what an action has changed. The redirect passes it in the URL, so the UI needs no session.
-type actionResult struct {
-	Action  *action
-	Changed int64
-
-	// Skipped is the number of messages that were not retried, because their keys may have expired, or that are
-	// still pending after a cancellation.
-	Skipped int64
-
-	// Missed is the number of counted messages that were not cancelled.
-	Missed int64
-
-	Interrupted bool
-}
-
-// ResultDeadURL and ResultPendingURL link to the list to which an action has moved its messages.
-func (p *page) ResultDeadURL() string    { return p.resultURL(deadView) }
-func (p *page) ResultPendingURL() string { return p.resultURL(pendingView) }
-
-// resultURL keeps the ordering key, so that the next action does not select the messages of other keys.
-func (p *page) resultURL(v *view) string {
-	if p.Filter.OrderingKey == "" {
-		return "?" + v.Parameter
-	}
-	return keyFilter(v, p.Filter.Source, p.Filter.OrderingKey).URL()
-}
-
-func (r actionResult) query() url.Values {
-	query := url.Values{"done": {r.Action.Name}, "changed": {strconv.FormatInt(r.Changed, 10)}, "skipped": {strconv.FormatInt(r.Skipped, 10)}}
-	if r.Missed > 0 {
-		query.Set("missed", strconv.FormatInt(r.Missed, 10))
-	}
-	if r.Interrupted {
-		query.Set("interrupted", "")
-	}
-	return query
-}
-
-// parseActionResult returns nil unless the query has a valid result.
-func parseActionResult(query url.Values) *actionResult {
-	done := actionNamed(query.Get("done"))
-	changed, changedErr := strconv.ParseInt(query.Get("changed"), 10, 64)
-	skipped, skippedErr := strconv.ParseInt(query.Get("skipped"), 10, 64)
-	if done == nil || changedErr != nil || skippedErr != nil {
-		return nil
-	}
-	missed, _ := strconv.ParseInt(query.Get("missed"), 10, 64) // It is optional.
-	return &actionResult{Action: done, Changed: changed, Skipped: skipped, Missed: missed, Interrupted: query.Has("interrupted")}
 }

@@ -1,7 +1,6 @@
 package webui
 
 import (
-	"context"
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -31,29 +30,6 @@ type backlogCell struct {
 
 	// IsLowerBound is set if the database has not counted all messages of the source.
 	IsLowerBound bool
-}
-
-// countBacklog sets p.Backlog, unless the page already has it. It may read many messages, so a page does that only once.
-func (p *page) countBacklog(ctx context.Context) error {
-	if p.Backlog != nil {
-		return nil
-	}
-	counted, err := p.triage.Backlog(ctx)
-	if err != nil {
-		return err
-	}
-	p.setBacklog(counted)
-	return nil
-}
-
-// setBacklog also completes the source menu, because a source can have messages and no keys.
-func (p *page) setBacklog(counted triage.Backlog) {
-	p.Backlog = &backlog{counted}
-	var names []string
-	for _, source := range counted.Sources {
-		names = append(names, source.Source)
-	}
-	p.addSources(names)
 }
 
 // Counts reports whether the numbers of a view are known.

@@ -3,6 +3,7 @@ package webui
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/json"
@@ -25,6 +26,9 @@ type confirmation struct {
 	Cancelled int64
 	Omitted   int64
 
+	// Running is the number of messages that a cancellation cannot stop.
+	Running int64
+
 	// Unordered is the number of messages that a retry would run without order, because their ordering keys were not stored.
 	Unordered int64
 
@@ -45,8 +49,11 @@ type confirmation struct {
 	// CountAllURL is set instead of Token if the selection is too large to count quickly. Count is then a lower bound.
 	CountAllURL string
 
-	// Token is the encoded order. It is empty if nothing is selected.
+	// Token is the encoded order. It is empty if the action would change nothing.
 	Token string
+
+	// FormID makes each form unique, so that only a repetition of this one shares its result.
+	FormID string
 }
 
 // loadConfirmation counts the events that an action would change. It changes nothing.
@@ -95,6 +102,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 
 	c := &confirmation{Action: requested, Count: summary.Total(), HasOrderingKeys: summary.Ordered > 0, Groups: p.newGroupList(summary)}
 	c.Sources = sourcesOf(summary)
+	c.Running = summary.Running
 	if requested.Retries() {
 		c.Expired = summary.Expired
 		c.Cancelled = summary.Cancelled
@@ -107,7 +115,8 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	case summary.Partial:
 		query.Set("count", "all")
 		c.CountAllURL = "?" + query.Encode()
-	case c.Count > 0:
+	case c.Count > c.Running:
+		c.FormID = rand.Text()
 		c.Token = order{
 			Action:    requested.Name,
 			Selection: summary.Confirmed,

@@ -38,9 +38,6 @@ func (e *event) HasSeveralRecords() bool { return len(e.Unresolved()) > 1 }
 // IsComplete reports whether the event has a completed key.
 func (e *event) IsComplete() bool { return e.Row != nil && e.Row.CompletedAt != nil }
 
-// SearchURL returns the URL of a search for the event's ID in all sources.
-func (e *event) SearchURL() string { return "?" + url.Values{"id": {e.Key.EventID}}.Encode() }
-
 func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 	record, err := p.triage.Load(ctx, key)
 	if err != nil {

@@ -11,6 +11,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -97,7 +98,7 @@ var groupPattern = regexp.MustCompile(`^[0-9a-f]{16}$`)
 // parseFilter rejects every value that it cannot use, because ignoring one would select more events.
 func parseFilter(v *view, query url.Values) (filter, error) {
 	f := newFilter(v, store.Key{Source: query.Get("source"), EventID: query.Get("event")})
-	f.IDContains = query.Get("id")
+	f.IDContains = sanitize.ParseName(query.Get("id"))
 	f.ErrorContains = query.Get("error")
 	f.Group = query.Get("group")
 	f.OrderingKey = query.Get(orderingKeyParameter)
@@ -198,7 +199,7 @@ func (f filter) query() url.Values {
 	query := url.Values{f.View.Parameter: {""}}
 	for name, value := range map[string]string{
 		"source": f.Source,
-		"id":     f.IDContains,
+		"id":     sanitize.Name(f.IDContains),
 		"event":  f.EventID,
 		"since":  f.SinceInput(),
 		"until":  f.UntilInput(),

@@ -45,13 +45,14 @@ type Feature struct {
 }
 
 type handler struct {
-	db     *gorm.DB
-	config Config
+	db          *gorm.DB
+	config      Config
+	submissions *submissions
 }
 
 // New returns the web UI for db, which must have the plugin registered.
 func New(db *gorm.DB, config Config) http.Handler {
-	return handler{db: db, config: config}
+	return handler{db: db, config: config, submissions: new(submissions)}
 }
 
 func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {

@@ -20,6 +20,9 @@ const maxGroups = 20
 type listing struct {
 	Rows []row
 
+	// Found is set if Rows has only the first of the pending messages that were found.
+	Found int64
+
 	// Count is the number of events that match the filter. If IsLowerBound is set, there may be more.
 	Count        int64
 	IsLowerBound bool
@@ -65,7 +68,6 @@ type groupRow struct {
 
 // loadListing loads one page of a view, and the groups of all of its pages.
 func (p *page) loadListing(ctx context.Context, query url.Values) error {
-	query.Set("source", p.Source)
 	if isBlankField := slices.Equal(query[orderingKeyParameter], []string{""}); isBlankField {
 		query.Del(orderingKeyParameter)
 	}
@@ -77,31 +79,37 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	before := parseCursor(query)
 	p.IsOlderPage = !before.IsZero()
 
-	if p.Filter.View.InInbox() { // This completes the menu and the count.
-		if err := p.countBacklog(ctx); err != nil {
-			return err
-		}
-	}
 	var l *listing
 	var err error
 	if p.Filter.View == pendingView {
-		l, err = p.listPending(ctx)
+		l, err = p.listPending(ctx, query)
 	} else {
 		l, err = p.listFailed(ctx, before)
 	}
 	if err != nil {
 		return err
 	}
-	if l.IsLowerBound && p.Filter.isOnlyBySource() && p.Backlog.Counts(p.Filter.View) {
-		counted, isLowerBound := p.Backlog.count(p.Filter.View, p.Source)
-		l.Count = max(l.Count, counted)
-		l.IsLowerBound = isLowerBound
+	if l.IsLowerBound && p.Filter.isOnlyBySource() && p.Filter.View.InInbox() {
+		if err := p.completeCount(ctx, l); err != nil {
+			return err
+		}
 	}
 	p.Listing = l
 	if len(l.Rows) == 0 {
 		return p.checkSource(ctx, query)
 	}
 	return nil
+}
+
+// completeCount takes the count of a long list from the backlog, which covers more messages than the groups do.
+func (p *page) completeCount(ctx context.Context, l *listing) error {
+	counted, err := p.triage.Backlog(ctx)
+	if b := (&backlog{counted}); err == nil && b.Counts(p.Filter.View) {
+		count, isLowerBound := b.count(p.Filter.View, p.Source)
+		l.Count = max(l.Count, count)
+		l.IsLowerBound = isLowerBound
+	}
+	return err
 }
 
 // loadFilter parses the filter of a list or a confirmation, and checks that its events can be read.
@@ -146,22 +154,35 @@ func (p *page) listFailed(ctx context.Context, before store.Cursor) (*listing, e
 	if !found.Next.IsZero() {
 		p.OlderURL = urlBefore(p.Filter.query(), store.Cursor{Time: found.Next.Time, Key: found.Next.Key})
 	}
-	return p.newListing(found, summary), nil
+	found.Events, err = p.exactFirst(found.Events, func(exact triage.Selection) (triage.Page, error) {
+		return p.triage.List(ctx, exact, triage.Cursor{}, pageSize)
+	})
+	return p.newListing(found, summary), err
 }
 
-// listPending lists the messages that run first. There is no next page, because workers keep changing the order.
-func (p *page) listPending(ctx context.Context) (*listing, error) {
-	found, err := p.triage.ListPending(ctx, p.Filter.selection(), pageSize)
+// listPending lists the messages that run first, with a link to all of them. Further pages would skip messages, because
+// workers keep changing the order.
+func (p *page) listPending(ctx context.Context, query url.Values) (*listing, error) {
+	list := func(selection triage.Selection) (triage.Page, error) {
+		return p.triage.ListPending(ctx, selection, pageSize)
+	}
+	found, err := list(p.Filter.selection())
+	if err != nil {
+		return nil, err
+	}
+	found.Events, err = p.exactFirst(found.Events, list)
 	if err != nil {
 		return nil, err
 	}
 	summary := triage.SummaryOf(found.Events)
 	summary.Partial = found.Partial
-	if len(found.Events) >= pageSize {
-		found.Events = found.Events[:pageSize]
-		found.Partial = false
+	l := p.newListing(found, summary)
+	if len(l.Rows) > pageSize && !query.Has("all") {
+		l.Rows = l.Rows[:pageSize]
+		l.Found = summary.Total()
+		l.StoppedEarly = false
 	}
-	return p.newListing(found, summary), nil
+	return l, nil
 }
 
 func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
@@ -224,8 +245,12 @@ func (p *page) HasOrderingKeyField() bool {
 // SourceNames describes the sources of a group.
 func (g groupRow) SourceNames() string {
 	const maxNames = 3
-	if len(g.Sources) > maxNames {
-		return strings.Join(g.Sources[:maxNames], ", ") + " and others"
+	var names []string
+	for _, source := range g.Sources[:min(len(g.Sources), maxNames)] {
+		names = append(names, sanitize.Name(source))
 	}
-	return strings.Join(g.Sources, ", ")
+	if len(g.Sources) > maxNames {
+		return strings.Join(names, ", ") + " and others"
+	}
+	return strings.Join(names, ", ")
 }

@@ -5,13 +5,9 @@ import (
 	"errors"
 	"net/url"
 	"slices"
-	"strconv"
-	"strings"
-	"unicode"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -49,12 +45,12 @@ func (p *page) loadOrderingKey(ctx context.Context, query url.Values) error {
 }
 
 // searchOrderingKey adds the messages whose ordering key is the text of a search. A key may begin or end with a space, so
-// the text is trimmed only if it is not found as given.
+// it tries the text as given before the ID that was made of it.
 func (p *page) searchOrderingKey(ctx context.Context, text string) error {
 	if !p.HasInbox() || p.IsOlderPage {
 		return nil
 	}
-	for _, key := range slices.Compact([]string{text, sanitize.Trim(text)}) {
+	for _, key := range slices.Compact([]string{text, p.ID}) {
 		if checkOrderingKey(key) != nil {
 			continue
 		}
@@ -117,13 +113,4 @@ func checkOrderingKey(key string) error {
 
 func orderingKeyURL(source, key string) string {
 	return "?" + url.Values{"source": {source}, orderingKeyParameter: {key}}.Encode()
-}
-
-// describeOrderingKey quotes a key that would otherwise be invisible, or look like another one.
-func describeOrderingKey(key string) string {
-	isVisible := sanitize.Line(key) == key && strings.ContainsFunc(key, unicode.IsGraphic)
-	if isVisible && !strings.HasPrefix(key, `"`) {
-		return key
-	}
-	return strconv.Quote(key)
 }

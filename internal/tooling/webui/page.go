@@ -2,9 +2,9 @@ package webui
 
 import (
 	"context"
+	"errors"
 	"html/template"
 	"net/url"
-	"slices"
 	"time"
 
 	"gorm.io/gorm"
@@ -12,7 +12,6 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -32,10 +31,6 @@ type page struct {
 
 	// sourcesTruncated is set if more sources may have keys than the store lists.
 	sourcesTruncated bool
-
-	// These are the result of the unfiltered query for failures.
-	newestFailures    []store.Failure
-	newestFailuresErr error
 
 	Styles template.CSS
 	Now    time.Time
@@ -65,7 +60,8 @@ type page struct {
 	// UnknownSource is set if nothing was found because the requested source does not exist.
 	UnknownSource *unknownSource
 
-	// These are the results of a search.
+	// These are the results of a search. Exact has the events with exactly its ID, and the others omit those.
+	Exact    []row
 	Events   results
 	Failures results
 	Messages results
@@ -76,7 +72,7 @@ type page struct {
 	// IsOlderPage is set on every page of results except the first.
 	IsOlderPage bool
 
-	// SearchedBackTo is set if the search stopped before it had filled the page or covered all keys.
+	// SearchedBackTo is set if the search for a partial ID stopped before it had filled the page or covered all keys.
 	SearchedBackTo time.Time
 
 	// SkippedSources is set if the search may not have covered every source.
@@ -97,10 +93,8 @@ type page struct {
 	Confirmation *confirmation
 	KeyPage      *keyMessages
 
-	// Backlog is nil unless the page has needed it.
-	Backlog *backlog
-
 	// These are set on the overview page. ReportProblem explains why Report is nil, and ChartProblem why Chart is empty.
+	Backlog       *backlog
 	Chart         *chart
 	FailureChart  *chart
 	Report        *triage.Report
@@ -112,11 +106,11 @@ type page struct {
 func (p *page) load(ctx context.Context, location *url.URL) error {
 	query, queryErr := url.ParseQuery(location.RawQuery)
 	p.Filter.View = viewOf(query)
+	if p.Actions.Enabled { // This comes first, so that the result is shown even if the database has become unavailable.
+		p.Result = parseActionResult(query)
+	}
 	if err := p.loadForm(ctx, query); err != nil {
 		return err
-	}
-	if p.Actions.Enabled {
-		p.Result = parseActionResult(query)
 	}
 	hasFilter := p.Filter.View != nil || query.Has(orderingKeyParameter)
 	switch {
@@ -130,7 +124,7 @@ func (p *page) load(ctx context.Context, location *url.URL) error {
 			p.SourceIdentifies = true
 			return p.loadDetails(ctx, query)
 		}
-		p.ID = sanitize.Trim(parameter(query, "event")) // An ID without a source does not identify a key.
+		p.ID = searchText(query, "event") // An ID without a source does not identify a key.
 	case p.Filter.View != nil:
 		return p.loadListing(ctx, query)
 	case query.Has(orderingKeyParameter):
@@ -154,7 +148,8 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 	p.triage = target
 	p.HidesInFlight = !p.admin.DetectsHolders()
 	p.Table = config.Table
-	p.ID = sanitize.Trim(parameter(query, "id"))
+	p.ID = searchText(query, "id")
+	p.Source = parameter(query, "source")
 
 	if err := p.loadSources(ctx, config.Sources); err != nil {
 		return err
@@ -164,18 +159,7 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 		return err
 	}
 	p.tables = &tables
-
-	// A stored source may begin or end with a space, so it is trimmed only if it is not known as given.
-	p.Source = parameter(query, "source")
-	if p.Source == sanitize.Trim(p.Source) {
-		return nil
-	}
-	if err := p.countBacklog(ctx); err != nil {
-		return err
-	}
-	if !slices.Contains(p.sources, p.Source) {
-		p.Source = sanitize.Trim(p.Source)
-	}
+	p.FailuresUnknown = errors.Is(tables.Failures, store.ErrFailuresInaccessible)
 	return nil
 }
 
@@ -196,22 +180,16 @@ func (p *page) Views() []*view {
 	return []*view{failuresView}
 }
 
-// loadDetails loads the event that the URL names. A stored ID may begin or end with a space, so the ID is trimmed only
-// if it is not found as given.
+// loadDetails loads exactly the event that the URL names.
 func (p *page) loadDetails(ctx context.Context, query url.Values) error {
-	id := parameter(query, "event")
-	for _, candidate := range slices.Compact([]string{id, sanitize.Trim(id)}) {
-		if err := p.loadEvent(ctx, store.Key{Source: p.Source, EventID: candidate}); err != nil {
-			return err
-		}
-		if p.Event.Exists() {
-			return nil
-		}
+	err := p.loadEvent(ctx, store.Key{Source: p.Source, EventID: parameter(query, "event")})
+	if err != nil || p.Event.Exists() {
+		return err
 	}
 	return p.checkSource(ctx, query)
 }
 
-// loadResults runs the search. A single match is shown in detail, and a search without filters is the overview page.
+// loadResults runs the search. A single exact match is shown in detail, and a search without filters is the overview page.
 func (p *page) loadResults(ctx context.Context, query url.Values) error {
 	if err := p.search(ctx, parseCursor(query)); err != nil {
 		return err
@@ -219,16 +197,9 @@ func (p *page) loadResults(ctx context.Context, query url.Values) error {
 	if err := p.searchOrderingKey(ctx, query.Get("id")); err != nil {
 		return err
 	}
-	if key, ok := p.onlyMatch(); ok {
-		p.Events = results{}
-		p.Failures = results{}
-		p.Messages = results{}
-		p.SkippedMessages = false
-		p.SearchedBackTo = time.Time{}
-		p.OlderURL = ""
-		return p.loadEvent(ctx, key)
-	}
 	switch {
+	case p.foundOnlyExactEvent():
+		return p.loadEvent(ctx, p.Exact[0].Key)
 	case p.isOverview():
 		return p.loadOverview(ctx)
 	case !p.HasResults():
@@ -271,6 +242,6 @@ func (p *page) loadOverview(ctx context.Context) error {
 	if p.RetentionUnknown {
 		p.Report.IgnoreRetention()
 	}
-	p.setBacklog(p.Report.Backlog)
+	p.Backlog = &backlog{p.Report.Backlog}
 	return nil
 }

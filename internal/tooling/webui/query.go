@@ -6,12 +6,22 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-// parameter returns a query parameter without the bytes that the database rejects.
+// parameter returns a query parameter that the database accepts. Removing the other bytes would name another event.
 func parameter(query url.Values, name string) string {
-	return strings.ToValidUTF8(strings.ReplaceAll(query.Get(name), "\x00", ""), "")
+	const replacement = "\uFFFD"
+	return strings.ToValidUTF8(strings.ReplaceAll(query.Get(name), "\x00", replacement), replacement)
 }
+
+// searchText returns the ID that a parameter searches for. It is often pasted, with white space or as a page displays it.
+func searchText(query url.Values, name string) string {
+	return sanitize.ParseName(sanitize.Trim(parameter(query, name)))
+}
+
+// searchURL returns the URL of a search for an ID in all sources.
+func searchURL(id string) string { return "?" + url.Values{"id": {sanitize.Name(id)}}.Encode() }
 
 // parseCursor returns the position that a URL specifies. Without a valid time, it returns the first page.
 func parseCursor(query url.Values) store.Cursor {
@@ -24,7 +34,9 @@ func parseCursor(query url.Values) store.Cursor {
 }
 
 // searchQuery returns the query parameters of the search form.
-func (p *page) searchQuery() url.Values { return url.Values{"id": {p.ID}, "source": {p.Source}} }
+func (p *page) searchQuery() url.Values {
+	return url.Values{"id": {sanitize.Name(p.ID)}, "source": {p.Source}}
+}
 
 // urlBefore returns the URL that continues a search or a list after a cursor.
 func urlBefore(query url.Values, cursor store.Cursor) string {
@@ -36,8 +48,8 @@ func urlBefore(query url.Values, cursor store.Cursor) string {
 	return "?" + query.Encode()
 }
 
-// cursorAfter returns the position that follows a non-empty page of results.
-func cursorAfter(rows []row) store.Cursor {
-	last := rows[len(rows)-1]
-	return store.Cursor{Time: last.At, Key: last.Key}
+// cursorAfter returns the position that follows a non-empty page of keys.
+func cursorAfter(keys []store.KeySummary) store.Cursor {
+	last := keys[len(keys)-1]
+	return store.Cursor{Time: last.ClaimedAt, Key: last.Key}
 }

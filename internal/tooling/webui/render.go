@@ -31,11 +31,12 @@ var pageTemplate = template.Must(template.New("page.html").Funcs(template.FuncMa
 	"comma":   humanize.Comma,
 	"plural":  plural,
 	"reason":  triage.DescribeReason,
+	"name":    sanitize.Name,
 	"line":    sanitize.Line,
 	"text":    sanitize.Text,
 	"excerpt": func(text string) string { return sanitize.Excerpt(text, maxExcerpt) },
 
-	"orderingKey":    describeOrderingKey,
+	"searchURL":      searchURL,
 	"orderingKeyURL": orderingKeyURL,
 	"maxScanned":     func() int64 { return triage.MaxScanned },
 }).ParseFS(templates, "templates/*.html"))

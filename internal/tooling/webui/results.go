@@ -84,7 +84,7 @@ type row struct {
 	Summary string
 	Tone    tone
 
-	// State is set for a message.
+	// State is empty in the list of keys.
 	State string
 
 	// OrderingKey is empty unless a message has one.
@@ -117,6 +117,9 @@ func (p *page) eventRows(events []triage.Event) []row {
 	for _, e := range events {
 		r := row{Key: e.Key, At: e.FailedAt, Summary: triage.DescribeReason(p.redact(e).Reason()), Attempts: e.Attempts, OrderingKey: e.OrderingKey}
 		switch {
+		case e.State == triage.Failed:
+			r.State = "failed"
+			r.Tone = toneBad
 		case e.State == triage.Dead:
 			r.State = "dead letter"
 			r.Tone = toneBad

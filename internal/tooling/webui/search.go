@@ -22,8 +22,15 @@ const (
 func (p *page) search(ctx context.Context, before store.Cursor) error {
 	p.IsOlderPage = !before.IsZero()
 	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: before, Limit: queryLimit}
+	if p.ID != "" {
+		if err := p.listExact(ctx); err != nil {
+			return err
+		}
+	}
 	if p.IsOlderPage {
-		return p.listKeys(ctx, filter)
+		err := p.listKeys(ctx, filter)
+		p.Exact = nil // The first page has shown them.
+		return err
 	}
 
 	// A commit replaces a message or a failure with a key. In the other order, both reads could miss the event.
@@ -33,74 +40,54 @@ func (p *page) search(ctx context.Context, before store.Cursor) error {
 	if err := p.listFailures(ctx, filter); err != nil {
 		return err
 	}
-	if err := p.listKeys(ctx, filter); err != nil {
-		return err
-	}
-	if noCommittedMatch := p.ID != "" && len(p.Events.Rows) == 0; noCommittedMatch {
-		return p.listInFlight(ctx)
-	}
-	return nil
+	return p.listKeys(ctx, filter)
 }
 
 func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
-	found, err := p.queryKeys(ctx, filter)
+	shown, rest, err := p.queryKeys(ctx, filter)
 	if err != nil {
 		return err
 	}
-	p.Events = newResults(keyRows(found.Keys), pageSize)
+	rows := p.withoutExact(keyRows(shown.Keys))
+	p.Events = newResults(slices.Concat(rows, p.withoutExact(keyRows(rest.Keys))), len(rows))
 	p.Events.isContinuation = p.IsOlderPage
-	stoppedEarly := !found.SearchedBackTo.IsZero()
+	if len(shown.Searched()) < pageSize {
+		p.SearchedBackTo = shown.SearchedBackTo
+	}
+	if p.Events.hasMore() || !rest.SearchedBackTo.IsZero() {
+		p.OlderURL = urlBefore(p.searchQuery(), cursorAfter(shown.Keys))
+	}
 	p.SkippedSources = p.sourcesTruncated && filter.Source == "" && filter.EventID != ""
-	if stoppedEarly || p.SkippedSources {
+	if !p.SearchedBackTo.IsZero() || !rest.SearchedBackTo.IsZero() || p.SkippedSources {
 		p.Events.isLowerBound = true
 	}
-	switch {
-	case p.Events.hasMore():
-		p.OlderURL = urlBefore(p.searchQuery(), cursorAfter(p.Events.Rows))
-	case stoppedEarly:
-		p.SearchedBackTo = found.SearchedBackTo
-		p.OlderURL = urlBefore(p.searchQuery(), store.Cursor{Time: found.SearchedBackTo})
-	}
 	return nil
 }
 
-// queryKeys returns the keys that match a filter. Those after the first page are only counted, so they have no bodies.
-func (p *page) queryKeys(ctx context.Context, filter store.Filter) (store.KeyPage, error) {
-	shown := filter
-	shown.Limit = pageSize
-	first, err := p.admin.ListKeys(ctx, shown)
-	if err != nil || len(first.Keys) < pageSize {
-		return first, err
+// queryKeys returns the first page of the keys that match a filter. The rest are only counted, so they have no bodies.
+func (p *page) queryKeys(ctx context.Context, filter store.Filter) (shown, rest store.KeyPage, err error) {
+	first := filter
+	first.Limit = pageSize
+	shown, err = p.admin.ListKeys(ctx, first)
+	if err != nil || len(shown.Keys) < pageSize {
+		return shown, store.KeyPage{}, err
 	}
 
-	last := first.Keys[pageSize-1]
-	counted := filter
-	counted.Before = store.Cursor{Time: last.ClaimedAt, Key: last.Key}
-	counted.Limit = filter.Limit - pageSize
-	counted.OmitBodies = true
-	rest, err := p.admin.ListKeys(ctx, counted)
-	return store.KeyPage{Keys: slices.Concat(first.Keys, rest.Keys), SearchedBackTo: rest.SearchedBackTo}, err
+	filter.Before = cursorAfter(shown.Keys)
+	filter.Limit -= pageSize
+	filter.OmitBodies = true
+	rest, err = p.admin.ListKeys(ctx, filter)
+	return shown, rest, err
 }
 
-// listInFlight adds the events that have exactly the requested ID and are being processed.
-func (p *page) listInFlight(ctx context.Context) error {
-	sources, err := p.admin.SourcesInFlight(ctx, p.ID, p.SourceOptions())
-	if err != nil {
-		return err
-	}
-	for _, source := range sources {
-		if p.Source == "" || p.Source == source {
-			key := store.Key{Source: source, EventID: p.ID}
-			p.Events.Rows = append(p.Events.Rows, row{Key: key, Summary: "in flight", Tone: toneInFlight})
-			p.Events.matches++
-		}
-	}
-	return nil
+// ContinueURL returns the URL that continues the search at SearchedBackTo.
+func (p *page) ContinueURL() string {
+	return urlBefore(p.searchQuery(), store.Cursor{Time: p.SearchedBackTo})
 }
 
 // listFailures lists the first failures, with a link to the rest. A missing failures table is not an error.
 func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
-	failures, err := p.queryFailures(ctx, filter)
+	failures, err := p.admin.ListFailures(ctx, filter)
 	if errors.Is(err, store.ErrFailuresInaccessible) {
 		return nil
 	}
@@ -111,7 +98,8 @@ func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
 	for _, failure := range failures {
 		events = append(events, triage.FailureEvent(failure))
 	}
-	p.Failures = newResults(p.eventRows(events), p.previewSize())
+	p.Failures = newResults(p.withoutExact(p.eventRows(events)), p.previewSize())
+	p.Failures.isLowerBound = len(failures) == queryLimit
 	if p.Failures.hasMore() {
 		p.AllFailuresURL = p.searchFilter(failuresView).URL()
 	}
@@ -124,7 +112,7 @@ func (p *page) listMessages(ctx context.Context) error {
 		return nil
 	}
 	var found []triage.Event
-	if p.ID != "" { // This uses the primary key, so it finds a full ID in an inbox of any size.
+	if p.ID != "" { // This uses the primary key, so it finds a provider's ID in an inbox of any size.
 		var err error
 		found, err = p.triage.FindMessages(ctx, store.Key{Source: p.Source, EventID: p.ID})
 		if err != nil {
@@ -142,13 +130,12 @@ func (p *page) listMessages(ctx context.Context) error {
 	}
 	pending.Events = pending.Events[:min(len(pending.Events), limit)]
 	for _, m := range slices.Concat(dead.Events, pending.Events) {
-		isListed := slices.ContainsFunc(found, func(other triage.Event) bool { return other.Key == m.Key && other.BodyHash == m.BodyHash })
-		if !isListed {
+		if !slices.ContainsFunc(found, m.IsSame) {
 			found = append(found, m)
 		}
 	}
 	p.SkippedMessages = dead.Partial || pending.Partial && len(pending.Events) < limit
-	p.Messages = newResults(p.eventRows(found), p.previewSize())
+	p.Messages = newResults(p.withoutExact(p.eventRows(found)), p.previewSize())
 	p.Messages.isLowerBound = p.SkippedMessages || len(dead.Events) == limit || len(pending.Events) == limit
 	return nil
 }
@@ -172,26 +159,18 @@ func (p *page) searchFilter(v *view) filter {
 func (p *page) AllDeadURL() string    { return p.searchFilter(deadView).URL() }
 func (p *page) AllPendingURL() string { return p.searchFilter(pendingView).URL() }
 
-// queryFailures returns the failures that match a filter. The unfiltered list was already read for the source menu.
-func (p *page) queryFailures(ctx context.Context, filter store.Filter) ([]store.Failure, error) {
-	if filter == (store.Filter{Limit: queryLimit}) {
-		return p.newestFailures, p.newestFailuresErr
-	}
-	return p.admin.ListFailures(ctx, filter)
-}
-
 // HasResults reports whether the search found any events, failures or messages.
-func (p *page) HasResults() bool { return len(p.resultRows()) > 0 || p.KeyMatch != nil }
-
-func (p *page) resultRows() []row {
-	return slices.Concat(p.Events.Rows, p.Failures.Rows, p.Messages.Rows)
+func (p *page) HasResults() bool {
+	return len(p.Exact) > 0 || p.HasPartialMatches() || p.KeyMatch != nil
 }
 
-// onlyMatch returns the result of a search by ID, if all of its rows are about one event and it has found no ordering key.
-func (p *page) onlyMatch() (store.Key, bool) {
-	rows := slices.CompactFunc(p.resultRows(), func(a, b row) bool { return a.Key == b.Key })
-	if p.ID == "" || p.IsOlderPage || p.KeyMatch != nil || len(rows) != 1 {
-		return store.Key{}, false
-	}
-	return rows[0].Key, true
+// HasPartialMatches reports whether the search found any of those whose ID is not exactly its text.
+func (p *page) HasPartialMatches() bool {
+	return len(p.Events.Rows)+len(p.Failures.Rows)+len(p.Messages.Rows) > 0
+}
+
+// foundOnlyExactEvent reports whether all results are about one event, which has exactly the requested ID.
+func (p *page) foundOnlyExactEvent() bool {
+	isOneEvent := len(p.Exact) > 0 && p.Exact[0].Key == p.Exact[len(p.Exact)-1].Key
+	return isOneEvent && !p.HasPartialMatches() && p.KeyMatch == nil
 }

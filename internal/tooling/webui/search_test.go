@@ -9,7 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// partialSearch is an Admin that returns a fixed page of keys, and no failures.
+// partialSearch is an Admin that returns a fixed page of keys.
 type partialSearch struct {
 	store.Admin
 
@@ -20,10 +20,6 @@ func (s partialSearch) ListKeys(context.Context, store.Filter) (store.KeyPage, e
 	return s.found, nil
 }
 
-func (partialSearch) ListFailures(context.Context, store.Filter) ([]store.Failure, error) {
-	return nil, nil
-}
-
 func TestPartialSearchHasNoExactTotal(t *testing.T) {
 	t.Parallel()
 	keys := make([]store.KeySummary, 3)
@@ -32,8 +28,7 @@ func TestPartialSearchHasNoExactTotal(t *testing.T) {
 		"The search stopped at": {admin: partialSearch{found: store.KeyPage{Keys: keys, SearchedBackTo: stoppedAt}}},
 		"too many sources":      {admin: partialSearch{found: store.KeyPage{Keys: keys}}, sourcesTruncated: true},
 	} {
-		p.ID = "evt"
-		if err := p.search(t.Context(), store.Cursor{}); err != nil {
+		if err := p.listKeys(t.Context(), store.Filter{EventID: "evt"}); err != nil {
 			t.Fatal(err)
 		}
 		var html strings.Builder

@@ -2,7 +2,6 @@ package webui
 
 import (
 	"context"
-	"errors"
 	"maps"
 	"net/url"
 	"slices"
@@ -10,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // maxSourceLinks is the number of sources that the notice about an unknown source lists.
@@ -19,7 +19,7 @@ const maxSourceLinks = 20
 type unknownSource struct {
 	Name string
 
-	// Similar is a known source whose name differs only in case, or nil.
+	// Similar is a known source whose name differs only in case or in the white space around it, or nil.
 	Similar *sourceLink
 
 	// Known has the first known sources, and Omitted is the number of the others.
@@ -35,7 +35,7 @@ type sourceLink struct {
 	URL  string
 }
 
-// loadSources collects the sources that are configured, have keys, or appear in the newest failures.
+// loadSources collects the sources that are configured, or have keys, failures or messages.
 func (p *page) loadSources(ctx context.Context, configured map[string]idempotency.SourceConfig) error {
 	sources, err := p.admin.Sources(ctx)
 	if err != nil {
@@ -43,22 +43,10 @@ func (p *page) loadSources(ctx context.Context, configured map[string]idempotenc
 	}
 	p.sourcesTruncated = len(sources) == store.MaxSources
 	sources = slices.AppendSeq(sources, maps.Keys(configured))
-
-	// The menu is usable without the failures, so only the pages that list them report this error.
-	p.newestFailures, p.newestFailuresErr = p.admin.ListFailures(ctx, store.Filter{Limit: queryLimit})
-	p.FailuresUnknown = errors.Is(p.newestFailuresErr, store.ErrFailuresInaccessible)
-	for _, failure := range p.newestFailures {
-		sources = append(sources, failure.Key.Source)
-	}
-
-	p.addSources(sources)
+	sources = append(sources, p.triage.UnprocessedSources(ctx)...)
+	slices.Sort(sources)
+	p.sources = slices.Compact(sources)
 	return nil
-}
-
-func (p *page) addSources(names []string) {
-	p.sources = append(p.sources, names...)
-	slices.Sort(p.sources)
-	p.sources = slices.Compact(p.sources)
 }
 
 // SourceOptions returns the entries of the source menu. It includes the requested source, even if that is unknown.
@@ -72,11 +60,9 @@ func (p *page) SourceOptions() []string {
 
 // checkSource sets UnknownSource if that explains why a request found nothing.
 func (p *page) checkSource(ctx context.Context, query url.Values) error {
-	if p.Source == "" || slices.Contains(p.sources, p.Source) {
+	followsAction := p.Result != nil // That may have deleted the source's last events.
+	if p.Source == "" || followsAction || slices.Contains(p.sources, p.Source) {
 		return nil
-	}
-	if err := p.countBacklog(ctx); err != nil || slices.Contains(p.sources, p.Source) {
-		return err
 	}
 
 	// The list of sources is bounded, so it does not prove that a source is unknown.
@@ -96,7 +82,7 @@ func newUnknownSource(name string, known []string, query url.Values) *unknownSou
 	unknown := &unknownSource{Name: name, AllSourcesURL: linkTo("").URL}
 	for _, source := range known {
 		link := linkTo(source)
-		if strings.EqualFold(source, name) {
+		if strings.EqualFold(sanitize.Trim(source), sanitize.Trim(name)) {
 			unknown.Similar = &link
 		}
 		if len(unknown.Known) < maxSourceLinks {

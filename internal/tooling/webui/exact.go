@@ -1,0 +1,89 @@
+package webui
+
+import (
+	"context"
+	"slices"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
+)
+
+// listExact lists the events that have exactly the requested ID, whatever their state and age.
+func (p *page) listExact(ctx context.Context) error {
+	sources, err := p.sourcesOfID(ctx)
+	if err != nil {
+		return err
+	}
+	for _, source := range sources[:min(len(sources), pageSize)] { // Any others remain among the partial matches.
+		record, err := p.triage.Load(ctx, store.Key{Source: source, EventID: p.ID})
+		if err != nil {
+			return err
+		}
+		p.Exact = append(p.Exact, p.recordRows(record)...)
+	}
+	return nil
+}
+
+// sourcesOfID returns the sources in which the requested ID may exist. See Triage.Load for the order of the queries.
+func (p *page) sourcesOfID(ctx context.Context) ([]string, error) {
+	if p.Source != "" {
+		return []string{p.Source}, nil
+	}
+	messages, err := p.triage.FindMessages(ctx, store.Key{EventID: p.ID})
+	if err != nil {
+		return nil, err
+	}
+	failures, err := p.admin.FindFailures(ctx, store.Key{EventID: p.ID})
+	if err != nil {
+		return nil, err
+	}
+	sources, err := p.admin.SourcesOf(ctx, p.ID, p.sources)
+	for _, m := range messages {
+		if m.Key.EventID == p.ID {
+			sources = append(sources, m.Key.Source)
+		}
+	}
+	for _, failure := range failures {
+		sources = append(sources, failure.Key.Source)
+	}
+	slices.Sort(sources)
+	return slices.Compact(sources), err
+}
+
+// recordRows returns a row for an event's key, and one for each of its messages and its failure.
+func (p *page) recordRows(record triage.Record) []row {
+	var rows []row
+	switch {
+	case record.Holder != nil:
+		rows = append(rows, row{Key: record.Key, State: "in flight", Tone: toneInFlight})
+	case record.Row != nil && record.Row.CompletedAt == nil:
+		rows = append(rows, row{Key: record.Key, At: record.Row.ClaimedAt, State: "incomplete", Tone: toneBad})
+	case record.Row != nil:
+		status, tone := describeStatus(true, record.Row.Status)
+		rows = append(rows, row{Key: record.Key, At: record.Row.ClaimedAt, State: "processed", Tone: tone, Summary: status})
+	}
+	return append(rows, p.eventRows(record.Unresolved())...)
+}
+
+// withoutExact removes the events that listExact has listed.
+func (p *page) withoutExact(rows []row) []row {
+	return slices.DeleteFunc(rows, func(r row) bool {
+		return slices.ContainsFunc(p.Exact, func(exact row) bool { return exact.Key == r.Key })
+	})
+}
+
+// exactFirst moves the events whose whole ID is the text of the filter to the top of a list's first page. list is the query
+// that has found the events.
+func (p *page) exactFirst(events []triage.Event, list func(triage.Selection) (triage.Page, error)) ([]triage.Event, error) {
+	selection := p.Filter.selection()
+	if selection.IDContains == "" {
+		return events, nil
+	}
+	selection.EventID = selection.IDContains
+	exact, err := list(selection)
+	events = slices.DeleteFunc(events, func(e triage.Event) bool { return slices.ContainsFunc(exact.Events, e.IsSame) })
+	if p.IsOlderPage {
+		return events, err
+	}
+	return slices.Concat(exact.Events, events), err
+}

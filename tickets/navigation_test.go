@@ -1,0 +1,66 @@
+package tickets_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+)
+
+func TestEveryPendingMatchCanBeReached(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.deliver("shopify", errors.New("timeout"), "original")
+		i.copyDeadLetter(80)
+		b := newTab(t, i.ui(allEnabled))
+		b.search("copy").click("View pending messages whose ID contains this text").click("Show all 80").lacks("Show all 80")
+		if got := len(b.ids()); got != 80 {
+			t.Errorf("got %d messages, want 80", got)
+		}
+	})
+}
+
+func TestSourceMenuIsCompleteOnEveryPage(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("github", "bug", "letter")
+		i.addKeys("key")
+		i.addFailures(numbered("lost-", 1001)...)
+		execSQL(t, i.db, testsql.InsertFailures(t, testsql.Failure{Source: "old", EventID: "lost", Last: longAgo, Reason: "declined"}))
+		b := newTab(t, i.ui(allEnabled))
+		for _, query := range []string{"?", "?id=ke", "?source=shop&event=key", "?failed", "?dead"} {
+			b.open(query)
+			for _, source := range []string{"github", "old", "shop", "stripe"} {
+				if !strings.Contains(b.page, `<option value="`+source+`"`) {
+					t.Errorf("%s: got a menu without %s", query, source)
+				}
+			}
+		}
+	})
+}
+
+func TestEmptyResultLinksBack(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
+		for _, query := range []string{"?id=nothing", "?id=sh&before=2020-01-01T00:00:00Z", "?source=github&ordering_key=nothing"} {
+			b.open(query).click("Show all events").shows("Unprocessed events")
+		}
+		b.open("?id=sh-1&source=github").click("Search all sources").shows("Dead letter.")
+		b.open("?dead&source=github&before=2020-01-01T00:00:00Z").click("Back to the first page").lists("gh-1 77", "gh-2 77")
+	})
+}
+
+func TestFormKeepsNoHiddenGroup(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
+		form := b.open("?dead").click("no customer").lists("sh-2", "sh-3").form()
+		form.Set("source", "github")
+		b.open("?"+form.Encode()).lists("gh-1 77", "gh-2 77")
+	})
+}
