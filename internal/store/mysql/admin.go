@@ -119,21 +119,6 @@ func (a admin) SourcesOf(ctx context.Context, eventID string, known []string) ([
 	return slices.Compact(sources), nil
 }
 
-// SourcesInFlight implements store.Admin.
-func (a admin) SourcesInFlight(ctx context.Context, eventID string, known []string) ([]string, error) {
-	written, err := a.readUncommitted(ctx, func(r sqlbase.Reader) ([]string, error) { return r.FindSources(eventID, known) })
-	if err != nil || len(written) == 0 {
-		return nil, err
-	}
-	committed, err := sqlbase.ReadBounded(ctx, a.Admin, func(r sqlbase.Reader) ([]string, error) {
-		return r.FindSourcesAmong(eventID, written)
-	})
-	if err != nil {
-		return nil, err
-	}
-	return slices.DeleteFunc(written, func(source string) bool { return slices.Contains(committed, source) }), nil
-}
-
 // readUncommitted is like sqlbase.ReadBounded, but sees the rows of open transactions.
 func (a admin) readUncommitted(ctx context.Context, query func(sqlbase.Reader) ([]string, error)) (sources []string, err error) {
 	ctx, cancel := sqlbase.WithBoundedTimeout(ctx)

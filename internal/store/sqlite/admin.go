@@ -39,9 +39,6 @@ func (admin) DetectsHolders() bool { return false }
 // Holder implements store.Admin. See DetectsHolders.
 func (admin) Holder(context.Context, store.Key) (*store.Holder, error) { return nil, nil }
 
-// SourcesInFlight implements store.Admin. See DetectsHolders.
-func (admin) SourcesInFlight(context.Context, string, []string) ([]string, error) { return nil, nil }
-
 // SourcesOf implements store.Admin. It finds only committed keys: see DetectsHolders.
 func (a admin) SourcesOf(ctx context.Context, eventID string, known []string) ([]string, error) {
 	return sqlbase.ReadBounded(ctx, a.Admin, func(r sqlbase.Reader) ([]string, error) { return r.FindSources(eventID, known) })

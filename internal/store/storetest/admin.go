@@ -20,7 +20,6 @@ func adminMethodTests() []testCase {
 		{name: "DeleteFailures", run: testDeleteFailures},
 		{name: "Sources", run: testSources},
 		{name: "SourcesOf", run: testSourcesOf},
-		{name: "SourcesInFlight", run: testSourcesInFlight},
 		{name: "Holder", run: testHolder},
 		{name: "DetectsHolders", run: testDetectsHolders},
 		{name: "CountByHour", run: testCountByHour},
@@ -297,19 +296,6 @@ func testSourcesOf(f *fixture) {
 
 	_, err = f.missingTableAdmin().SourcesOf(f.ctx, "event", known)
 	f.wantError("SourcesOf without a table", err, store.ErrSchema)
-}
-
-func testSourcesInFlight(f *fixture) {
-	known := f.seedSources()
-	sources, err := f.admin().SourcesInFlight(f.ctx, "event", known)
-	f.noError("SourcesInFlight", err)
-	wantSlice(f, "SourcesInFlight", sources, f.seededInFlight())
-	if !f.admin().DetectsHolders() {
-		return
-	}
-
-	_, err = f.missingTableAdmin().SourcesInFlight(f.ctx, "event", known)
-	f.wantError("SourcesInFlight without a table", err, store.ErrSchema)
 }
 
 func testHolder(f *fixture) {
