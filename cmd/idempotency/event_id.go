@@ -62,9 +62,9 @@ func isPresetKey(key store.Key, provider string, format *regexp.Regexp) bool {
 // listedID returns an unprocessed event's ID for a table. It omits a receiver's ID, so that the rest can be pasted without quotes.
 func listedID(key store.Key) string {
 	if hasReceiverID(key.EventID) {
-		return sanitize.Line(providerID(key))
+		return sanitize.ShellName(providerID(key))
 	}
-	return sanitize.Line(key.EventID)
+	return sanitize.ShellName(key.EventID)
 }
 
 func hasReceiverID(id string) bool { return githubID.MatchString(id) || slackID.MatchString(id) }

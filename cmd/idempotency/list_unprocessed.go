@@ -386,7 +386,7 @@ func printFailureTable(out io.Writer, columns int, events []triage.Event) {
 		}
 		rows = append(rows, []string{
 			fmt.Sprintf(firstColumn, formatTime(event.FailedAt.UTC()), event.Attempts),
-			sanitize.Line(event.Key.Source),
+			sanitize.ShellName(event.Key.Source),
 			listedID(event.Key),
 			fmt.Sprintf(lastColumn, state, displayReason(event.Reason())),
 		})
@@ -411,7 +411,7 @@ func printPendingTable(out io.Writer, columns int, messages []triage.Event) {
 		}
 		rows = append(rows, []string{
 			fmt.Sprintf(firstColumn, next, message.Attempts),
-			sanitize.Line(message.Key.Source),
+			sanitize.ShellName(message.Key.Source),
 			listedID(message.Key),
 			cmp.Or(displayReason(message.Reason()), "-"),
 		})

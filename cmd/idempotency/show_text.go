@@ -23,7 +23,7 @@ func printEventTable(out io.Writer, columns int, events []triage.Record) {
 	rows := [][]string{keyTableHeader}
 	for _, event := range events {
 		if event.Row == nil {
-			rows = append(rows, []string{"", sanitize.Line(event.Key.Source), sanitize.Line(event.Key.EventID), outcomeWithReason(event)})
+			rows = append(rows, []string{"", sanitize.ShellName(event.Key.Source), sanitize.ShellName(event.Key.EventID), outcomeWithReason(event)})
 			continue
 		}
 		rows = append(rows, keyRow(store.KeySummary{

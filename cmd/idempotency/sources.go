@@ -33,11 +33,15 @@ func (a *application) unknownSourceProblem(ctx context.Context, source string) (
 	if i := slices.IndexFunc(known, isSimilar); i >= 0 {
 		problem += fmt.Sprintf(" Did you mean %q?", known[i])
 	}
-	names := sanitize.Line(strings.Join(known[:min(len(known), maxNamedSources)], ", "))
-	if len(known) > maxNamedSources {
-		names += " and more"
+	var names []string
+	for _, name := range known[:min(len(known), maxNamedSources)] {
+		names = append(names, sanitize.ShellName(name))
 	}
-	return problem + " Known sources: " + names + ".", nil
+	problem += " Known sources: " + strings.Join(names, ", ")
+	if len(known) > maxNamedSources {
+		problem += " and more"
+	}
+	return problem + ".", nil
 }
 
 // knownSources returns the sources of the keys, the failures and the messages, sorted.
