@@ -191,7 +191,7 @@ func TestOrderingKeyInABrowser(t *testing.T) {
 const overlaps = `
 	for (const query of ['', '?dead', '?pending', '?failed', '?id=sh-1']) {
 		await step(() => frame.src = '/admin/events' + query);
-		for (const cell of frame.contentDocument.querySelectorAll('td:not(.response)')) {
+		for (const cell of frame.contentDocument.querySelectorAll('th, td:not(.response)')) {
 			if (cell.scrollWidth > cell.clientWidth) document.body.append('[' + cell.className + ' is too wide]');
 		}
 	}
