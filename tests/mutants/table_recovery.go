@@ -181,9 +181,9 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "empty-flag-selects-everything",
-		file:  "cmd/idempotency/selection.go",
-		old:   `case sanitize.Trim(text) == "":`,
-		new:   `case false && sanitize.Trim(text) == "":`,
+		file:  "cmd/idempotency/flags.go",
+		old:   `case isBlank(text):`,
+		new:   `case false && isBlank(text):`,
 		pkg:   "cmd/idempotency",
 		tests: []string{"TestInvalidSelectionChangesNothing"},
 	},
