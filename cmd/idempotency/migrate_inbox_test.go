@@ -36,7 +36,7 @@ func TestMigrateWithInbox(t *testing.T) {
 			{"", "migrate down --inbox", 1, "nothing was changed|migrations " + versions + " drops the inbox table idempotency_keys_inbox"},
 			{add, "migrate down --inbox --yes", 1, "idempotency_keys_inbox was not dropped|process or discard them"},
 			{"DELETE FROM idempotency_keys_inbox", "migrate down --inbox --yes", 0,
-				"Dropped idempotency_keys_inbox, which was empty.|Rolled back migrations " + versions + ". Current version: " + perDatabase(t, "3", "2", "2")},
+				"Dropped idempotency_keys_inbox, which was empty.|Rolled back migrations " + versions + ". Current version: " + perDatabase(t, "4", "2", "2")},
 			{"", "migrate down --inbox", 1, "nothing to roll back"},
 			{"", "migrate down --inbox --yes", 0, "Nothing was rolled back."},
 			{"", "migrate down --inbox --yes", 0, "Nothing was rolled back."},
