@@ -22,7 +22,7 @@ func TestListTellsLookAlikeIDsApart(t *testing.T) {
 		const ids = `  ord 1  |' ord 1'|'ord 1 '|'ord  1'|$'ord\302\2401'`
 		runSteps(t, dsn, []step{
 			{args: "list", want: ids},
-			{args: "list --failed", want: ids + "|Z  'shop '"},
+			{args: "list --failed", want: ids + "|1  'shop '"},
 			{args: "list --source other", want: "shop, 'shop '"},
 		})
 	})

@@ -13,11 +13,14 @@ func Name(name string) string {
 	if isPlain(name) && !strings.HasPrefix(name, `"`) {
 		return name
 	}
-	quote := strconv.Quote
-	if hasInvisible(name) { // Quote leaves some of those unescaped.
-		quote = strconv.QuoteToASCII
+	var quoted strings.Builder
+	for character := range strings.SplitSeq(strconv.Quote(name), "") {
+		if hasInvisible(character) { // Quote leaves some of those unescaped.
+			character = strings.Trim(strconv.QuoteToASCII(character), `"`)
+		}
+		quoted.WriteString(character)
 	}
-	return strings.ReplaceAll(quote(name), "  ", ` \x20`) // HTML collapses consecutive spaces.
+	return strings.ReplaceAll(quoted.String(), "  ", ` \x20`) // HTML collapses consecutive spaces.
 }
 
 // ParseName is the inverse of [Name], for the names that a database can store. It returns any other text unchanged.

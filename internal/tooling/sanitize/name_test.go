@@ -17,6 +17,8 @@ func TestOnlyAmbiguousNamesAreQuoted(t *testing.T) {
 		{"ord\t1", `"ord\t1"`, `$'ord\0111'`},
 		{"ord\u00a01", `"ord\u00a01"`, `$'ord\302\2401'`},
 		{"ord\u200e", `"ord\u200e"`, `$'ord\342\200\216'`},
+		{"注\u200c文", `"注\u200c文"`, `$'注\342\200\214文'`},
+		{"ord\xff'", `"ord\xff'"`, `$'ord\377\047'`},
 		{"ord\ufe0f", `"ord\ufe0f"`, `$'ord\357\270\217'`},
 		{`"ord "`, `"\"ord \""`, `"ord "`},
 		{`'ord '`, `'ord '`, `''\''ord '\'''`},

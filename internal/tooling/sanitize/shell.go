@@ -18,11 +18,13 @@ func ShellWord(text string) string {
 		return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 	}
 	var escaped strings.Builder
-	for _, b := range []byte(text) {
-		if b < ' ' || b > '~' || b == '\'' || b == '\\' {
+	for character := range strings.SplitSeq(text, "") {
+		if !hasInvisible(character) && character != "'" && character != `\` {
+			escaped.WriteString(character)
+			continue
+		}
+		for _, b := range []byte(character) {
 			fmt.Fprintf(&escaped, `\%03o`, b)
-		} else {
-			escaped.WriteByte(b)
 		}
 	}
 	return "$'" + escaped.String() + "'"
