@@ -15,6 +15,9 @@ type InboxAdmin interface { //nolint:interfacebloat // It lists every query that
 	// nothing. It is bounded.
 	Probe(ctx context.Context, e Executor) error
 
+	// Sources returns the sources that have messages. It is bounded.
+	Sources(ctx context.Context, e Executor) ([]string, error)
+
 	// Backlog counts the messages of each source that has any. It is bounded, and caps the counts as [CountBacklog] does.
 	Backlog(ctx context.Context, e Executor) ([]SourceBacklog, error)
 

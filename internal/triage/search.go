@@ -95,9 +95,8 @@ func (t Triage) List(ctx context.Context, selection Selection, before Cursor, li
 // cannot be read in time.
 func (t Triage) UnprocessedSources(ctx context.Context) []string {
 	var sources []string
-	messages, _ := t.countMessages(ctx)
-	for _, counted := range messages {
-		sources = append(sources, counted.Source)
+	if t.inbox.Probe(ctx, t.pool) == nil {
+		sources, _ = t.inbox.Sources(ctx, t.pool)
 	}
 	failures, _ := t.Admin.CountFailures(ctx, time.Now())
 	for _, counted := range failures {

@@ -57,6 +57,21 @@ func (i Inbox) Backlog(ctx context.Context, e store.Executor) ([]store.SourceBac
 	return backlog, nil
 }
 
+// Sources implements store.InboxAdmin.
+func (i Inbox) Sources(ctx context.Context, e store.Executor) (sources []string, err error) {
+	ctx, cancel := WithBoundedTimeout(ctx)
+	defer cancel()
+	err = i.RunInTx(ctx, e.Conn, store.ReadOnly, func(tx gorm.ConnPool) error {
+		e.Conn = tx
+		sources, err = i.sources(ctx, e)
+		return err
+	})
+	if err != nil {
+		return nil, i.WrapError("list the sources", err)
+	}
+	return sources, nil
+}
+
 // sources returns the sources that have messages.
 func (i Inbox) sources(ctx context.Context, e store.Executor) ([]string, error) {
 	var sources []string
