@@ -64,6 +64,9 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// checkSearchPath returns an error that wraps store.ErrSchema if the search path may select the wrong table.
 	checkSearchPath(ctx context.Context, db *sql.DB) error
 
+	// checkSharedInbox returns an error that wraps store.ErrSchema if a tenant would use the inbox of a later schema.
+	checkSharedInbox(ctx context.Context, db *sql.DB) error
+
 	// protectionSQL returns the statements that follow the creation of any table, or "". They only read if there is nothing to do.
 	protectionSQL() string
 

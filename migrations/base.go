@@ -136,10 +136,11 @@ func (baseBackend) buildIndexes(context.Context, *sql.DB, migration) error { ret
 
 // Without a search path, a table's name has only one meaning.
 
-func (baseBackend) resolveSchema(context.Context, *sql.DB) error   { return nil }
-func (baseBackend) checkSearchPath(context.Context, *sql.DB) error { return nil }
-func (baseBackend) searchPathGuard() string                        { return "" }
-func (baseBackend) protectionSQL() string                          { return "" }
+func (baseBackend) resolveSchema(context.Context, *sql.DB) error    { return nil }
+func (baseBackend) checkSearchPath(context.Context, *sql.DB) error  { return nil }
+func (baseBackend) checkSharedInbox(context.Context, *sql.DB) error { return nil }
+func (baseBackend) searchPathGuard() string                         { return "" }
+func (baseBackend) protectionSQL() string                           { return "" }
 
 // inboxPlacementWarning is empty, because all tables are on one server.
 func (baseBackend) inboxPlacementWarning(context.Context, *sql.DB) (string, error) { return "", nil }

@@ -47,6 +47,14 @@ func (b *postgresBackend) checkSearchPath(ctx context.Context, db *sql.DB) error
 	return postgres.CheckSearchPath(ctx, db, b.table)
 }
 
+// checkSharedInbox implements backend.
+func (b *postgresBackend) checkSharedInbox(ctx context.Context, db *sql.DB) error {
+	if !b.schemaPerTenant {
+		return nil
+	}
+	return postgres.CheckSharedInbox(ctx, db, store.Table{Name: b.table.Name}) // That is the name which the plugin uses.
+}
+
 // searchPathGuard returns the checks of resolveSchema as SQL.
 func (b *postgresBackend) searchPathGuard() string {
 	if !b.schemaPerTenant {

@@ -117,7 +117,7 @@ func TestSupabasesSearchPathIsNotATenants(t *testing.T) {
 	assertNoWarning(t, supabase)
 	assertNoWarning(t, supabase, migrations.WithSchemaPerTenant())
 
-	assertAmbiguous(t, openPool(t, withSetting(config, "search_path", `"\$user", missing, public`)), "missing")
+	assertAmbiguous(t, openPool(t, withSetting(config, "search_path", `"\$user", missing, public`)), `"missing", which does not exist`)
 }
 
 // The server skips a missing schema, so the tenant would get the table in public.
@@ -169,6 +169,22 @@ func TestATenantsTableMayHideOtherKeys(t *testing.T) {
 			noError(t, migrations.Validate(t.Context(), pool))
 		})
 	}
+}
+
+func TestATenantMayNotUseTheInboxOfALaterSchema(t *testing.T) {
+	t.Parallel()
+	config, admin := installedInPublic(t)
+	noError(t, migrations.Up(t.Context(), admin, migrations.WithInbox()))
+	exec(t, admin, "CREATE SCHEMA acme")
+	pool := openPool(t, withSetting(config, "search_path", "acme,public"))
+	perTenant := migrations.WithSchemaPerTenant()
+	for _, err := range []error{migrations.Up(t.Context(), pool, perTenant), migrations.Validate(t.Context(), pool, perTenant), checkSchema(t, pool, "")} {
+		assertErrorContains(t, err, "the inbox of schema public", "--inbox")
+	}
+
+	assertNoWarning(t, pool, perTenant, migrations.WithInbox())
+	assertNoWarning(t, pool, perTenant)
+	noError(t, checkSchema(t, pool, ""))
 }
 
 // The files of FS cannot tell a new tenant from an existing installation.

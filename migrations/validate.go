@@ -75,8 +75,11 @@ func (t *target) validate(ctx context.Context, db *sql.DB, o options) error {
 	}
 	err := t.backend.checkSchema(ctx, db)
 	isReadError := err != nil && !errors.Is(err, store.ErrSchema)
-	if isReadError || !o.inbox {
+	if isReadError {
 		return err
+	}
+	if !o.inbox {
+		return errors.Join(err, t.backend.checkSharedInbox(ctx, db))
 	}
 	return errors.Join(err, t.inbox().validate(ctx, db))
 }

@@ -1,12 +1,15 @@
 package tests
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"sync"
 	"testing"
+	"time"
 
 	"gorm.io/gorm"
+	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
@@ -113,17 +116,65 @@ func TestOtherGoroutinesKeepTheAPIRoleDuringANestedCall(t *testing.T) {
 			mustExec(t, tx, switchToAPIRole)
 			var group sync.WaitGroup
 			defer group.Wait()
-			group.Add(1)
-			go func() {
-				defer group.Done()
-				lookUpRepeatedly(tx)
-			}()
+			group.Go(func() { lookUpRepeatedly(tx) })
 			for range rounds {
 				assertNoError(t, tx.Exec("INSERT INTO orders (event) VALUES ('e')").Error)
 			}
 			return nil
 		}))
 		assertOrdersOfAPIRole(t, db, rounds)
+	}, testdb.PostgreSQL)
+}
+
+func TestOtherGoroutinesKeepTheAPIRoleInTheCallersTransaction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openLikeSupabase(t)
+		in, err := inbox.New(db, inbox.Config{})
+		requireNoError(t, err)
+		// The logger runs after each of the plugin's statements, so it can start a write while the role has been left.
+		var writes sync.WaitGroup
+		requireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			mustExec(t, tx, switchToAPIRole)
+			defer writes.Wait()
+			racing := tx.Session(&gorm.Session{Logger: afterStatement{Interface: logger.Discard, run: sync.OnceFunc(func() {
+				written := make(chan struct{})
+				writes.Go(func() {
+					defer close(written)
+					assertNoError(t, tx.Exec("INSERT INTO orders (event) VALUES ('e')").Error)
+				})
+				select {
+				case <-written:
+				case <-time.After(200 * time.Millisecond): // The write is meant to be blocked.
+				}
+			})}})
+			return in.Add(racing, inbox.Message{Source: "jobs", ID: "job"})
+		}))
+		assertOrdersOfAPIRole(t, db, 1)
+	}, testdb.PostgreSQL)
+}
+
+// afterStatement is a logger that calls a function for each statement.
+type afterStatement struct {
+	logger.Interface
+
+	run func()
+}
+
+func (l afterStatement) Trace(context.Context, time.Time, func() (string, int64), error) { l.run() }
+
+func TestRoleIsNotLeftDuringAnotherStatement(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openLikeSupabase(t)
+		requireNoError(t, db.Callback().Create().Before("gorm:create").Register("look up", func(tx *gorm.DB) {
+			_, err := idempotency.Lookup(t.Context(), tx.Session(&gorm.Session{NewDB: true}), "s", "evt")
+			_ = tx.AddError(err)
+		}))
+		requireSQLState(t, db.Transaction(func(tx *gorm.DB) error {
+			mustExec(t, tx, switchToAPIRole)
+			return writeOrder(tx)
+		}), "42501")
 	}, testdb.PostgreSQL)
 }
 
@@ -139,6 +190,16 @@ func TestSwitchInsideAFunctionFailsOnlyOnce(t *testing.T) {
 		requireSQLState(t, viaDo(db, "evt", handler), "42501")
 		requireNoError(t, viaDo(db, "evt", handler))
 		assertOrdersOfAPIRole(t, db, 1)
+	}, testdb.PostgreSQL)
+}
+
+func TestCheckSchemaAdvisesNoGrantToAnAPIRole(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		mustExec(t, openDB(t, dbOptions{dsn: dsn}), testpg.LikeSupabase)
+		err := idempotency.CheckSchema(t.Context(), openAsRole(t, "authenticated", dbOptions{dsn: dsn}))
+		assertMentions(t, err, "connect as a role that no HTTP API uses")
 	}, testdb.PostgreSQL)
 }
 

@@ -81,6 +81,19 @@ func TestSearchPathMayBeChosenDeliberately(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
+func TestRejectedSearchPathDoesNotAffectAConnectionHook(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openWithTenant(t, idempotency.Config{})
+		pool, err := db.DB()
+		requireNoError(t, err)
+		_, err = pool.ExecContext(t.Context(), "SET search_path TO acme, public") // The pool has one connection.
+		requireNoError(t, err)
+		requireError(t, viaDo(db, "evt", func(tx *gorm.DB) error { return tx.Exec("SET search_path TO plain").Error }), idempotency.ErrRefused)
+		requireProcessed(t, db, "evt")
+	}, testdb.PostgreSQL)
+}
+
 func TestCheckSchemaFailsWithoutAGrant(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -14,13 +14,17 @@ import (
 const maxNamedSources = 20
 
 // unknownSourceProblem returns a message that lists the known sources, if source has no keys, failures or messages.
-// It returns "" for a known or empty source, and if there are no sources at all.
+// It returns "" for a known or empty source, if there are no sources at all, and if the inbox cannot be read.
 func (a *application) unknownSourceProblem(ctx context.Context, source string) (string, error) {
 	if source == "" {
 		return "", nil
 	}
 	inUse, err := a.triage.HasEvents(ctx, source) // The list of known sources is slower, and may be incomplete.
 	if err != nil || inUse {
+		return "", err
+	}
+	tables, err := a.triage.Tables(ctx)
+	if err != nil || tables.HidesMessages() {
 		return "", err
 	}
 	known, err := a.knownSources(ctx)

@@ -75,12 +75,12 @@ func (r Router) Register(db *gorm.DB) error {
 	register(c.Row().Before("gorm:row"), callbackRoute, r.beforeSend(opRow))
 	register(c.Raw().Before("gorm:raw"), callbackRoute, r.beforeSend(opRaw))
 
-	register(c.Create().Before("gorm:save_after_associations"), callbackSent, finishDirect)
-	register(c.Update().Before("gorm:save_after_associations"), callbackSent, finishDirect)
-	register(c.Delete().Before("gorm:after_delete"), callbackSent, finishDirect)
-	register(c.Query().Before("gorm:preload"), callbackSent, finishDirect)
-	register(c.Row().After("gorm:row"), callbackSent, finishDirect)
-	register(c.Raw().After("gorm:raw"), callbackSent, finishDirect)
+	register(c.Create().Before("gorm:save_after_associations"), callbackSent, afterSend)
+	register(c.Update().Before("gorm:save_after_associations"), callbackSent, afterSend)
+	register(c.Delete().Before("gorm:after_delete"), callbackSent, afterSend)
+	register(c.Query().Before("gorm:preload"), callbackSent, afterSend)
+	register(c.Row().After("gorm:row"), callbackSent, afterSend)
+	register(c.Raw().After("gorm:raw"), callbackSent, afterSend)
 
 	// A statement is on GORM's own connection at the start of the chain, and again after its default transaction.
 	register(c.Create().Before("*"), callbackFirst, beforeAll(opCreate))
@@ -128,6 +128,7 @@ func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPo
 	defer afterAll(opRaw)(db)
 	db.Callback().Raw().Get(callbackRoute)(db)
 	defer finishDirect(db)
+	endWatchedStatement(db) // It is not the application's.
 	if db.Error == nil {
 		conn := gormconn.ConnOf(db)
 		db.Error = send(conn, gormconn.InTransaction(conn) || sharedtx.SubtxOf(conn) != nil)
@@ -167,16 +168,20 @@ func (r Router) beforeSend(op operation) func(*gorm.DB) {
 		if db.DryRun {
 			return
 		}
-		if watcher, watches := r.Dialect.(store.SettingsWatcher); watches && db.Statement.SQL.Len() > 0 {
-			watcher.WatchSettings(db.Statement.SQL.String(), db.Statement.Vars)
-		}
 		if needsRouting() {
 			recordHookError(db)
 			ignoreCancelOfRollback(db, op)
 			r.route(db, op)
 		}
 		r.rejectFailedContext(db, op) // This must follow route, which waits for a transaction that is ending.
+		r.watchStatement(db)
 	}
+}
+
+// afterSend is the callback that runs just after GORM has sent a statement.
+func afterSend(db *gorm.DB) {
+	endWatchedStatement(db)
+	finishDirect(db)
 }
 
 // afterAll returns the callback that runs after all others.

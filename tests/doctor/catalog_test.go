@@ -182,7 +182,7 @@ func TestApplicationsOwnTablesHaveNoFindings(t *testing.T) {
 	})
 }
 
-func TestHealthyTenantHasNoFindings(t *testing.T) {
+func TestTenantIsHealthyOnceItSharesNoTable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
@@ -190,12 +190,14 @@ func TestHealthyTenantHasNoFindings(t *testing.T) {
 		tenant := testsql.Open(t, d.DSN+"&search_path=acme,public")
 		wantChecks(t, tenant, "schema") // It would share the keys in public.
 		perTenant := migrations.WithSchemaPerTenant()
-		for _, opts := range [][]migrations.Option{{perTenant}, {perTenant, migrations.WithInbox()}} {
-			if err := migrations.Up(t.Context(), poolOf(t, tenant), opts...); err != nil {
-				t.Fatal(err)
-			}
-			wantChecks(t, tenant)
+		if err := migrations.Up(t.Context(), poolOf(t, tenant), perTenant); !errors.Is(err, idempotency.ErrSchema) {
+			t.Errorf("got %v, want ErrSchema for the shared inbox", err)
 		}
+		wantChecks(t, tenant, "schema")
+		if err := migrations.Up(t.Context(), poolOf(t, tenant), perTenant, migrations.WithInbox()); err != nil {
+			t.Fatal(err)
+		}
+		wantChecks(t, tenant)
 	}, testdb.PostgreSQL)
 }
 

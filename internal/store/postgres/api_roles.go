@@ -10,6 +10,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -87,9 +88,14 @@ func (h *sessionHabits) outsideAPIRole(ctx context.Context, e store.Executor, qu
 	if !h.switchesRole.Load() {
 		return h.watchError(send(ctx, e))
 	}
-	// No statement of the handler's other goroutines may run as the session's role.
+	// No statement of the application's other goroutines may run as the session's role.
 	return sharedtx.Exclusive(ctx, e.Conn, query, args, func(ctx context.Context, conn gorm.ConnPool) error {
 		e.Conn = conn
+		reopen := h.fences.tryClose(gormconn.Unwrap(conn))
+		if reopen == nil {
+			return send(ctx, e) // With an API role, the server denies this.
+		}
+		defer reopen()
 		var role string
 		err := despiteCancellation(ctx, func(ctx context.Context) error {
 			return e.Query(ctx, scanInto(&role, new(any)), leaveAPIRole)

@@ -41,22 +41,24 @@ func missingGrant(ctx context.Context, q store.Querier, table store.Table, funct
 	return grant, nil
 }
 
-// tableGrantQuery returns the statement that lets the role use the table $1, or no row if it may. A role that may only read the
+// tableGrantQuery returns the remedy for a role that may not use the table $1, or no row if it may. A role that may only read the
 // table is an operator's.
 const tableGrantQuery = `
-SELECT format('GRANT SELECT, INSERT, UPDATE, DELETE ON %s TO %I', t, current_user) FROM pg_catalog.to_regclass($1::text) AS t
+SELECT CASE WHEN current_user IN ` + apiRoles + ` THEN 'connect as a role that no HTTP API uses'
+  ELSE format('as its owner, run GRANT SELECT, INSERT, UPDATE, DELETE ON %s TO %I', t, current_user) END
+FROM pg_catalog.to_regclass($1::text) AS t
 WHERE NOT pg_catalog.has_any_column_privilege(t, 'SELECT')
   OR pg_catalog.has_any_column_privilege(t, 'INSERT') AND NOT pg_catalog.has_any_column_privilege(t, 'UPDATE')`
 
 // checkDeliveryPrivileges returns a *store.PrivilegeError if the role's deliveries would fail. It is not part of
 // [CheckSchema], because the role that runs or validates the migrations needs none of these privileges.
 func checkDeliveryPrivileges(ctx context.Context, q store.Querier, table store.Table) error {
-	var grant string
-	if err := forEachRow(ctx, q, scanInto(&grant), tableGrantQuery, table.Quoted()); err != nil {
+	var remedy string
+	if err := forEachRow(ctx, q, scanInto(&remedy), tableGrantQuery, table.Quoted()); err != nil {
 		return fmt.Errorf("read the role's privileges: %w", err)
 	}
-	if grant != "" {
-		return &store.PrivilegeError{Problem: "the role lacks a privilege on the table: as its owner, run " + grant}
+	if remedy != "" {
+		return &store.PrivilegeError{Problem: "the role lacks a privilege on the table: " + remedy}
 	}
 	grant, err := missingGrant(ctx, q, table, deliveryFunctions)
 	if err != nil || grant == "" {

@@ -39,12 +39,15 @@ const FirstSchemaSQL = `coalesce((
 // AmbiguityQuery returns a query that has a row if the search path may select the wrong table for a name without a schema. Its
 // column "problem" is the message. Unless its column "unless_empty" is NULL, that applies only if the table in it has a key.
 func AmbiguityQuery(table store.Table) string {
-	const remedy = "for a table per tenant, migrate as the owner with migrations.WithSchemaPerTenant (--schema-per-tenant); " +
-		`otherwise specify "%2$s.%3$s" in Config.Table and migrations.WithTable (--table)`
 	const (
-		shared = `ambiguous search path: it begins with schema "%1$s", but the keys would be in "%2$s.%3$s", ` +
-			"so tenants could receive each other's responses; " + remedy
-		hidden = `ambiguous search path: "%1$s.%3$s" hides the keys in "%2$s.%3$s", so their events would be reprocessed; ` + remedy
+		perTenant = "migrate as the owner with migrations.WithSchemaPerTenant (--schema-per-tenant)"
+		options   = " in Config.Table and migrations.WithTable (--table); see docs/reference/schema.md#the-search-path"
+
+		shared = `ambiguous search path: it begins with schema "%1$s"%4$s, but the keys would be in "%2$s.%3$s", ` +
+			"so tenants could receive each other's responses; for a table per tenant, " + perTenant +
+			`, and copy the tenant's keys to it; otherwise specify "%2$s.%3$s"` + options
+		hidden = `ambiguous search path: "%1$s.%3$s" hides the keys in "%2$s.%3$s", so their events would be reprocessed; ` +
+			"for a table per tenant, " + perTenant + "; otherwise put all keys in one of those tables, and specify that one" + options
 	)
 	name := store.QuoteLiteral(table.Name)
 	return `WITH tables AS (
@@ -55,7 +58,9 @@ func AmbiguityQuery(table store.Table) string {
 path AS (
   SELECT ` + FirstSchemaSQL + ` AS first,
   coalesce((SELECT schema FROM tables WHERE rank = 1), current_schema()::text) AS used)
-SELECT format(` + store.QuoteLiteral(shared) + `, first, used, ` + name + `) AS problem, NULL AS unless_empty
+SELECT format(` + store.QuoteLiteral(shared) + `, first, used, ` + name + `,
+  CASE WHEN first <> ALL (pg_catalog.current_schemas(false)) THEN ', which does not exist or on which this role lacks USAGE' END
+) AS problem, NULL AS unless_empty
 FROM path WHERE first <> used
 UNION ALL
 SELECT format(` + store.QuoteLiteral(hidden) + `, first, schema, ` + name + `), oid::regclass::text
@@ -69,7 +74,7 @@ func IsTenantTableSQL(table store.Table) string {
 	return "coalesce(pg_catalog.strpos(pg_catalog.obj_description(" + regclass(table) + ", 'pg_class'), '" + TenantComment + "') > 0, false)"
 }
 
-// ambiguityError is a problem from [AmbiguityQuery].
+// ambiguityError describes a search path that may select the wrong table.
 type ambiguityError string
 
 func (e ambiguityError) Error() string { return string(e) }
@@ -107,6 +112,30 @@ func CheckSearchPath(ctx context.Context, q store.Querier, table store.Table) er
 	return nil
 }
 
+// sharedInboxQuery selects the schema of the inbox $2, if the search path finds that beside other keys than the table $1.
+const sharedInboxQuery = `SELECT inbox.relnamespace::regnamespace::text
+FROM pg_catalog.pg_class inbox JOIN pg_catalog.pg_class keys USING (relnamespace)
+WHERE inbox.oid = pg_catalog.to_regclass(pg_catalog.quote_ident($2::text))
+  AND EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = inbox.oid AND attname = 'body_hash')
+  AND keys.relname = $1::text AND keys.oid <> pg_catalog.to_regclass(pg_catalog.quote_ident($1::text))`
+
+// CheckSharedInbox returns an error that wraps [store.ErrSchema] if a tenant has its own keys, but would process and discard the
+// messages of a later schema.
+func CheckSharedInbox(ctx context.Context, q store.Querier, table store.Table) error {
+	if table.Schema != "" {
+		return nil
+	}
+	var schema string
+	if err := forEachRow(ctx, q, scanInto(&schema), sharedInboxQuery, table.Name, table.Inbox().Name); err != nil {
+		return fmt.Errorf("read the search path: %w", err)
+	}
+	if schema == "" {
+		return nil
+	}
+	return ambiguityError("ambiguous search path: it selects the inbox of schema " + schema + ", whose messages belong to other keys; " +
+		"give this tenant its own, with migrations.WithSchemaPerTenant and WithInbox (--schema-per-tenant --inbox)")
+}
+
 // initialSchemasQuery selects the schemas of the search path with which the session began, in order.
 const initialSchemasQuery = `
   SELECT n.oid
@@ -123,8 +152,8 @@ SELECT c.oid FROM unnest(ARRAY(` + initialSchemasQuery + `)) WITH ORDINALITY AS 
 JOIN pg_catalog.pg_class c ON c.relnamespace = schema AND c.relname = $1::text
 WHERE pg_catalog.has_schema_privilege(schema, 'USAGE') ORDER BY place LIMIT 1)`
 
-const reasonLeftoverPath = "an earlier statement has left a search_path on this connection that selects different idempotency keys; " +
-	"include the schema in Config.Table: see docs/reference/tenants.md#switching-tenants-on-one-pool"
+const reasonLeftoverPath = "an earlier statement or a connection hook has left a search_path on this connection that selects " +
+	"different idempotency keys; include the schema in Config.Table: see docs/reference/tenants.md#switching-tenants-on-one-pool"
 
 // checkLeftoverPath keeps a call on a pool from using the table of the connection's previous user. On a single connection, the
 // application has chosen the path.

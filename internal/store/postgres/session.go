@@ -12,6 +12,8 @@ import (
 type sessionHabits struct {
 	switchesRole     atomic.Bool
 	leavesSearchPath atomic.Bool
+
+	fences roleFences
 }
 
 var _ store.SettingsWatcher = (*Store)(nil)
