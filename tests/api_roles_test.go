@@ -193,6 +193,28 @@ func TestSwitchInsideAFunctionFailsOnlyOnce(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
+func TestAPIRolesOnCitus(t *testing.T) {
+	t.Parallel()
+	database := testdb.Citus(t)
+	db := openDB(t, dbOptions{dialector: database.Dialector(database.DSN(t))})
+	mustExec(t, db, "DO $$ BEGIN CREATE ROLE authenticated; EXCEPTION WHEN duplicate_object THEN END $$")
+	mustExec(t, db, "GRANT USAGE ON SCHEMA "+queryValue[string](t, db, "SELECT current_schema()")+" TO authenticated")
+	mustExec(t, db, "GRANT ALL ON idempotency_keys TO authenticated")
+	pool, err := db.DB()
+	requireNoError(t, err)
+	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithSchemaPerTenant()))
+	const openShards = `SELECT count(*) FROM run_command_on_shards('idempotency_keys', $$SELECT has_table_privilege('authenticated', '%s', 'SELECT')$$)
+WHERE result <> 'f'`
+	if count := queryValue[int](t, db, openShards); count > 0 {
+		t.Errorf("got %d shards that the API may read, want none", count)
+	}
+
+	requireNoError(t, viaDo(db, "evt", func(tx *gorm.DB) error {
+		return errors.Join(tx.Exec(switchToAPIRole).Error, idempotency.Respond(tx, 201, "created"))
+	}))
+	requireNoError(t, viaDo(db, "evt", mustNotRun(t)))
+}
+
 func TestCheckSchemaAdvisesNoGrantToAnAPIRole(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

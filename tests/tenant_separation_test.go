@@ -9,7 +9,9 @@ import (
 	"gorm.io/gorm/schema"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -92,6 +94,14 @@ func TestRejectedSearchPathDoesNotAffectAConnectionHook(t *testing.T) {
 		requireError(t, viaDo(db, "evt", func(tx *gorm.DB) error { return tx.Exec("SET search_path TO plain").Error }), idempotency.ErrRefused)
 		requireProcessed(t, db, "evt")
 	}, testdb.PostgreSQL)
+}
+
+func TestCheckSchemaFailsWithoutAGrantOnMySQL(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := backlogtest.WithoutInbox(t).DSNOfReader("idempotency_keys_failures")
+		assertMentions(t, idempotency.CheckSchema(t.Context(), testsql.Open(t, dsn)), "denied")
+	}, testdb.MySQL)
 }
 
 func TestCheckSchemaFailsWithoutAGrant(t *testing.T) {

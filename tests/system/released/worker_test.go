@@ -32,13 +32,15 @@ func (p process) run(args ...string) string {
 }
 
 // cli runs the version's CLI on the database, and checks that it succeeds.
-func (p process) cli(args ...string) {
+func (p process) cli(args ...string) string {
 	p.t.Helper()
 	command := exec.CommandContext(p.t.Context(), filepath.Join(p.binDir, "idempotency"), args...)
 	command.Env = append(os.Environ(), "DATABASE_URL="+p.db.dsn)
-	if printed, err := output(command); err != nil {
+	printed, err := output(command)
+	if err != nil {
 		p.t.Fatalf("%s: idempotency %s: %s%v", p.name, strings.Join(args, " "), printed, err)
 	}
+	return printed
 }
 
 // deliveries records processed events.
