@@ -329,7 +329,7 @@ func TestRequiredMigrationFailsAtTheDeadline(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
 	assertError(t, migrations.Up(ctx, i.pool), context.DeadlineExceeded)
-	i.assertPending(2, 3)
+	i.assertPending(2, 3, 4)
 	endBackup()
 	i.start(time.Minute)
 	i.assertPending()

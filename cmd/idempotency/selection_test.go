@@ -297,7 +297,7 @@ func TestRetryAndDiscardOnCitus(t *testing.T) {
 	i.add("stripe", "good", "released")
 	i.run(
 		lookupCase{args: words("cancel", "--since", "1h", "--yes"), want: words("Cancelled 1 message.")},
-		lookupCase{args: words("retry", "--error", "cancelled", "--yes"), want: words("Retried 1 dead letter.")},
+		lookupCase{args: words("retry", "--error", "cancelled by an operator", "--yes"), want: words("Retried 1 dead letter.")},
 		lookupCase{args: words("retry", "guid", "--yes"), want: words("Retried 1 dead letter.")},
 		lookupCase{args: words("retry", "--error", "BUG", "--yes"), want: words("Retried 1 dead letter.")},
 		lookupCase{args: words("discard", "--all", "--yes"), want: words("Discarded 1 dead letter and 1 failure.")},
