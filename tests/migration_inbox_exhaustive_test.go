@@ -25,7 +25,7 @@ func TestEachTenantGetsItsOwnInbox(t *testing.T) {
 			public.exec("CREATE SCHEMA tenant")
 			tenant := openInstallation(t, withParameter(public.dsn, "search_path", "tenant,public"))
 			perTenant := migrations.WithSchemaPerTenant()
-			requireNoError(t, migrations.Up(t.Context(), tenant.pool, perTenant))
+			assertMentions(t, migrations.Up(t.Context(), tenant.pool, perTenant), "the inbox of schema public")
 			assertMentions(t, migrations.Validate(t.Context(), tenant.pool, withInboxTable(perTenant)...), "does not exist")
 			assertMentions(t, migrations.Validate(t.Context(), tenant.pool, withInboxTable()...), "each other's messages")
 
