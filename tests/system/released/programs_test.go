@@ -79,11 +79,18 @@ func TestGodocExamples(t *testing.T) {
 	overlay := filepath.Join(t.TempDir(), "overlay.json")
 	requireNoError(t, os.WriteFile(overlay, encoded, 0o600))
 
-	command := []string{"test", "-overlay", overlay, "-count", "1", "-v", "-run", "^Example"}
-	printed := runGo(t, ".", slices.AppendSeq(command, maps.Keys(packages))...)
-	if passed := strings.Count(printed, "--- PASS: Example"); passed != want || want == 0 {
-		t.Errorf("%d examples have passed, want %d:\n%s", passed, want, printed)
+	args := []string{"test", "-overlay", overlay, "-count", "1", "-v", "-run", "^Example"}
+	command := exec.CommandContext(t.Context(), "go", slices.AppendSeq(args, maps.Keys(packages))...)
+	command.Dir = head.source
+	printed, err := output(command)
+	failed := regexp.MustCompile(`--- FAIL: Example\w*`).FindAllString(printed, -1)
+	finished := len(failed) + strings.Count(printed, "--- PASS: Example")
+	failedElsewhere := err != nil && len(failed) == 0
+	if finished != want || want == 0 || failedElsewhere {
+		t.Fatalf("%d examples have finished, want %d:\n%s%v", finished, want, printed, err)
 	}
+	t.Log(printed)
+	requireOnlyExceptions(t, failed)
 }
 
 // The Go blocks in the manual of the last release compile. Most are excerpts, which cannot run.
