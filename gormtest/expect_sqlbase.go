@@ -2,8 +2,6 @@ package gormtest
 
 import (
 	"database/sql/driver"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/DATA-DOG/go-sqlmock"
@@ -58,9 +56,7 @@ func (s *sqlbaseScript) startSchemaCheck() bool {
 
 func (s *sqlbaseScript) checkSchema() {
 	s.handle.query(sqlbase.LookupStatement(s.table), "", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
-	// On go-sqlmock v1.5.1, an expectation without arguments rejects a statement that has any.
-	anyArgs := slices.Repeat([]driver.Value{sqlmock.AnyArg()}, strings.Count(s.problemsQuery, "?"))
-	s.handle.query(s.problemsQuery, anyArgs...).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
+	s.handle.query(s.problemsQuery).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
 }
 
 // prepare expects the reads that precede the transaction of a standalone call.

@@ -18,8 +18,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-// These tests cover the ways in which an application opens its handles. gorm.Open copies its Config in this module's
-// version of GORM, and keeps it since 1.30.1. The step newest_gorm of .ci/run tests the latter.
+// These tests cover the ways in which an application opens its handles.
 
 const sharedConfigAdvice = "use one Config for each gorm.Open"
 
@@ -27,7 +26,7 @@ const sharedConfigAdvice = "use one Config for each gorm.Open"
 type openOrder struct {
 	calls []string
 
-	// registered names the handles that have the plugin in every version of GORM.
+	// registered names the handles that the calls register the plugin on.
 	registered []string
 }
 
@@ -44,9 +43,6 @@ var openOrders = map[string]openOrder{
 type handlePair struct {
 	handles map[string]*gorm.DB
 	logs    *logRecorder
-
-	// sharesConfig reports that GORM has kept the Config.
-	sharesConfig bool
 }
 
 var otherHandle = map[string]string{"a": "b", "b": "a"}
@@ -60,7 +56,6 @@ func (o openOrder) open(t *testing.T, plugin gorm.Plugin, dsnA, dsnB string) han
 		switch verb, name, _ := strings.Cut(call, " "); verb {
 		case "open":
 			pair.handles[name] = openWithConfig(t, dsns[name], config)
-			pair.sharesConfig = pair.handles[name].Config == config
 		case "use":
 			requireNoError(t, pair.handles[name].Use(plugin))
 		case "derive":
@@ -195,13 +190,7 @@ func TestSharedConfigIsReported(t *testing.T) {
 		dsnA, inA := newOrdersDatabase(t)
 		dsnB, inB := newOrdersDatabase(t)
 		pair := o.open(t, newPlugin(), dsnA, dsnB)
-		wantWarnings := 0
-		handlers := o.registered
-		if pair.sharesConfig {
-			wantWarnings = 1
-			handlers = []string{"a", "b"}
-		}
-		for _, name := range handlers {
+		for _, name := range []string{"a", "b"} {
 			db := pair.handles[name]
 			requireNoError(t, viaDo(db, "own", func(tx *gorm.DB) error { return insertOrder(globalHandle(db, tx), name) }))
 			write := func(db *gorm.DB) error { return insertOrder(db, otherHandle[name]) }
@@ -213,14 +202,14 @@ func TestSharedConfigIsReported(t *testing.T) {
 			} {
 				err := viaDo(db, kind, func(tx *gorm.DB) error { return use(globalHandle(pair.handles[otherHandle[name]], tx)) })
 				isReported := errors.Is(err, idempotency.ErrRefused) && strings.Contains(err.Error(), sharedConfigAdvice)
-				if isReported != pair.sharesConfig {
-					t.Errorf("%s in a handler of %s: got %v, want the advice: %t", kind, name, err, pair.sharesConfig)
+				if !isReported {
+					t.Errorf("%s in a handler of %s: got %v, want a refusal with the advice", kind, name, err)
 				}
 			}
 		}
 		assertOrderCount(t, inA, "b", 0)
 		assertOrderCount(t, inB, "a", 0)
-		assertAdviceCount(t, pair.logs, wantWarnings)
+		assertAdviceCount(t, pair.logs, 1)
 	})
 }
 

@@ -25,7 +25,7 @@ jobs:
 
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache-dependency-path: "**/go.sum"
 
       - run: go install golang.org/x/vuln/cmd/govulncheck@v1.11.0

@@ -21,12 +21,11 @@ jobs:
 
     # .ci/run installs Debian packages, which needs root. The runner's own MySQL would conflict with MariaDB.
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       # --init reaps the processes that tests orphan. PostgreSQL can need more than the default 64 MB of shared memory.
       options: --init --shm-size 2g
 
     env:
-      GOTOOLCHAIN: auto # The image sets "local", which rejects a tool that requires a newer Go.
       GOCACHE: /go/cache
 
     steps:
@@ -73,7 +72,7 @@ jobs:
 
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
 
       - if: runner.os == 'macOS'
         run: brew install postgresql@17

@@ -37,14 +37,14 @@ type rows struct {
 	// done is called with the result of a streamed read. It may be nil.
 	done func(error)
 
-	// The following fields are for NextRow and ScanColumn, which database/sql uses since Go 1.27.
+	// The following fields are for NextRow and ScanColumn.
 
 	// atRow reports that source is positioned on the current row, which has not been buffered.
 	atRow bool
 	// current is the current row once it has been buffered.
 	current []driver.Value
 	// dests collects the destinations of the current row's columns.
-	dests []any //nolint:unused // Only rows_go1.27.go uses it.
+	dests []any
 }
 
 // resultSet is the result of a later statement in the same query.

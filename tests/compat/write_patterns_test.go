@@ -244,7 +244,7 @@ var writePatterns = []struct {
 		},
 	},
 	{
-		name: "array, which pgx can scan since Go 1.27",
+		name: "array, which pgx scans itself",
 		run: func(db *gorm.DB) error {
 			var texts []string
 			var text string

@@ -93,7 +93,7 @@ func (s nameSet) resolves(name string) bool {
 // exportedNames returns the names of all tests, and the exported names of the packages that the documents refer to.
 func exportedNames(t *testing.T) nameSet {
 	t.Helper()
-	names := nameSet{"DefaultContextTimeout": true, "DefaultTransactionTimeout": true} // GORM added them after the version in go.mod.
+	names := nameSet{}
 	compiled := newImporter(t, token.NewFileSet())
 	const module = "github.com/gorm-idempotency/idempotency"
 	for _, importPath := range []string{

@@ -17,7 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// GORM's logger for slog, which older versions of GORM lack, does not format a message. It attaches the arguments as data.
+// GORM's logger for slog does not format a message. It attaches the arguments as data.
 func TestSlogGetsWholeMessages(t *testing.T) {
 	forEachBackend(t, sqliteMemoryBackends, func(t *testing.T, b backend) {
 		var output strings.Builder

@@ -26,7 +26,7 @@ func (o Origin) ServesRequest() bool {
 		strings.HasPrefix(name, "golang.org/x/net/http2.")
 }
 
-// ServesStream reports whether the HTTP/2 server of Go 1.27 or later started the goroutine.
+// ServesStream reports whether net/http's HTTP/2 server started the goroutine.
 func (o Origin) ServesStream() bool { return strings.HasPrefix(o.name(), "net/http/internal/http2.") }
 
 func (o Origin) name() string { return runtime.FuncForPC(uintptr(o) - 1).Name() }

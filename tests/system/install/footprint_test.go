@@ -58,13 +58,13 @@ func TestTidyDownloadsLittle(t *testing.T) {
 	}
 }
 
-// startApplication writes a go.mod with the newest versions of modules that the project tests. With old ones, the
+// startApplication writes a go.mod with the versions of modules that the library requires. With older ones, the
 // library's requirements would also upgrade modules that the application has already downloaded.
 func startApplication(user shell, modules []string) {
-	developer := shell{t: user.t, dir: checkout + "/tests/compat"}
-	newest := developer.run("go", slices.Concat([]string{"list", "-modfile=newest.mod", "-m"}, modules)...)
+	developer := shell{t: user.t, dir: checkout}
+	required := developer.run("go", slices.Concat([]string{"list", "-m"}, modules)...)
 	user.run("go", "mod", "init", "example.com/shop")
-	for line := range strings.Lines(newest) {
+	for line := range strings.Lines(required) {
 		user.run("go", "mod", "edit", "-require", strings.Join(strings.Fields(line), "@"))
 	}
 }
@@ -82,7 +82,7 @@ func tidy(user shell, imports []string) {
 
 // addChecksums appends the project's checksums to go.sum, to avoid checksum database lookups.
 func addChecksums(user shell) {
-	user.run("sh", "-c", `cat "$@" >> go.sum`, "sh", absolute(user.t, "go.sum"), absolute(user.t, "tests/compat/newest.sum"))
+	user.run("sh", "-c", `cat "$@" >> go.sum`, "sh", absolute(user.t, "go.sum"))
 }
 
 func absolute(t *testing.T, name string) string {

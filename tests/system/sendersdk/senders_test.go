@@ -22,7 +22,7 @@ import (
 	"time"
 
 	paddle "github.com/PaddleHQ/paddle-go-sdk/v4"
-	"github.com/google/go-github/v85/github"
+	"github.com/google/go-github/v93/github"
 	"github.com/slack-go/slack"
 	stripe "github.com/stripe/stripe-go/v85/webhook"
 	twilio "github.com/twilio/twilio-go/client"
