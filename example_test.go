@@ -52,8 +52,7 @@ func ExampleDo_changedPayload() {
 
 	fmt.Println(deliver(`{"total":42}`))
 	err := deliver(`{"total":4200}`)
-	var mismatch *idempotency.DigestMismatchError
-	if errors.As(err, &mismatch) {
+	if mismatch, ok := errors.AsType[*idempotency.DigestMismatchError](err); ok {
 		fmt.Println("rejected:", mismatch.Source, mismatch.EventID, mismatch.Scheme)
 	}
 	// Output:

@@ -89,8 +89,7 @@ func (e *valueError) Error() string { return "--" + e.flag + ": " + e.problem }
 // explainFlagError removes the value that pflag adds to a valueError, and replaces the error of package strconv for a flag that takes
 // an integer.
 func explainFlagError(_ *cobra.Command, err error) error {
-	var rejected *valueError
-	if errors.As(err, &rejected) {
+	if rejected, ok := errors.AsType[*valueError](err); ok {
 		return rejected
 	}
 	var number *strconv.NumError

@@ -27,8 +27,7 @@ func addOrderingKeyFlag(command *cobra.Command, target *string, usage string) {
 
 // checkOrderingKey applies the rules for a source, as the inbox does.
 func checkOrderingKey(key string) error {
-	var invalid *idempotency.InvalidKeyError
-	if errors.As(idempotency.ValidateKey(key, "x"), &invalid) {
+	if invalid, ok := errors.AsType[*idempotency.InvalidKeyError](idempotency.ValidateKey(key, "x")); ok {
 		return fmt.Errorf(`the value %s. Copy the key from "idempotency list --pending" or "idempotency list --dead"`, invalid.Reason)
 	}
 	return nil

@@ -34,8 +34,7 @@ func start(t *testing.T, app routersuite.App) string {
 	e := echo.New()
 	e.HTTPErrorHandler = func(c *echo.Context, err error) {
 		status, text := app.HandleError(err)
-		var httpErr *echo.HTTPError
-		if errors.As(err, &httpErr) {
+		if httpErr, ok := errors.AsType[*echo.HTTPError](err); ok {
 			status = httpErr.Code
 		}
 		if errors.Is(err, echo.ErrNotFound) {

@@ -44,8 +44,7 @@ func start(t *testing.T, config fiber.Config, app routersuite.App) string {
 
 	config.ErrorHandler = func(c fiber.Ctx, err error) error {
 		status, text := app.HandleError(err)
-		var fiberErr *fiber.Error
-		if errors.As(err, &fiberErr) {
+		if fiberErr, ok := errors.AsType[*fiber.Error](err); ok {
 			status = fiberErr.Code
 		}
 		return c.Status(status).SendString(text)

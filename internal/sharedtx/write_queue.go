@@ -59,8 +59,7 @@ func (t *Transaction) acquireWriteAccess(ctx context.Context, sub *Subtx, query 
 	if len(t.writers) > 0 {
 		w := &waiter{tx: tx, current: Current(), goroutine: goroutine.ID(), ready: make(chan struct{}, 1)}
 		err := t.wait(ctx, w)
-		var timeout waitTimeoutError
-		if errors.As(err, &timeout) {
+		if timeout, ok := errors.AsType[waitTimeoutError](err); ok {
 			_ = sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
 		}
 		if err != nil {

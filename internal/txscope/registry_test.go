@@ -60,15 +60,13 @@ func TestGoroutineIsUnregisteredHoweverItsHandlerEnds(t *testing.T) {
 	} {
 		var handle goroutine.Handle
 		var ended sync.WaitGroup
-		ended.Add(1)
-		go func() {
-			defer ended.Done()
+		ended.Go(func() {
 			defer func() { _ = recover() }()
 			handle = goroutine.Current()
 			withoutLabels(new(Scope), func(context.Context) {
 				withoutLabels(new(Scope), func(context.Context) { end() })
 			})
-		}()
+		})
 		ended.Wait()
 		if running.innermostOn(handle) != nil || running.byGoroutine.Load() != 0 {
 			t.Errorf("%s: the goroutine is still registered", name)

@@ -71,8 +71,7 @@ func (d pgDriver) sqlState(err error) string {
 	if !d.libpq {
 		return conformance.PgxState(err)
 	}
-	var pqErr *pq.Error
-	if errors.As(err, &pqErr) {
+	if pqErr, ok := errors.AsType[*pq.Error](err); ok {
 		return string(pqErr.Code)
 	}
 	return ""

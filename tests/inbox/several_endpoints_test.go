@@ -42,7 +42,7 @@ func (r route) address() string { return "https://example.com" + r.path }
 
 func (r route) sender(provider string) webhook.Sender {
 	var secrets []string
-	for _, name := range strings.Fields(r.secrets) {
+	for name := range strings.FieldsSeq(r.secrets) {
 		secrets = append(secrets, secretNamed(name))
 	}
 	return sharingProviders[provider](r.address(), secrets...)

@@ -159,7 +159,7 @@ any_value std`
 func wordSet(lists ...string) map[string]bool {
 	set := make(map[string]bool)
 	for _, list := range lists {
-		for _, word := range strings.Fields(list) {
+		for word := range strings.FieldsSeq(list) {
 			set[word] = true
 		}
 	}

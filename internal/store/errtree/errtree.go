@@ -42,8 +42,7 @@ func Hide(hidden, visible error) error { return hidingError{error: visible, hidd
 
 // Unhide returns the first error that [Hide] has put into err, or err itself if there is none.
 func Unhide(err error) error {
-	var hiding hidingError
-	if errors.As(err, &hiding) {
+	if hiding, ok := errors.AsType[hidingError](err); ok {
 		return hiding.hidden
 	}
 	return err
@@ -72,8 +71,7 @@ func HasNetworkError(err error) bool {
 
 // HasBrokenStream reports whether a stream ended early, or an open connection failed for another reason than a deadline.
 func HasBrokenStream(err error) bool {
-	var network *net.OpError
-	if errors.As(err, &network) {
+	if network, ok := errors.AsType[*net.OpError](err); ok {
 		return network.Op != "dial" && !network.Timeout()
 	}
 	return errors.Is(err, io.ErrUnexpectedEOF)

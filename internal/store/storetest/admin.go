@@ -44,8 +44,8 @@ func adminTests() []testCase {
 func testEveryAdminMethodHasTest(f *fixture) {
 	var methods, tested []string
 	admin := reflect.TypeFor[store.Admin]()
-	for i := range admin.NumMethod() {
-		methods = append(methods, admin.Method(i).Name)
+	for method := range admin.Methods() {
+		methods = append(methods, method.Name)
 	}
 	for _, test := range adminMethodTests() {
 		tested = append(tested, test.name)

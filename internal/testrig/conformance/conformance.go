@@ -122,8 +122,7 @@ func Run(t *testing.T, cell Cell) {
 
 // PgxState returns the SQLSTATE of a pgx error, or "" for any other error.
 func PgxState(err error) string {
-	var pgErr *pgconn.PgError
-	if errors.As(err, &pgErr) {
+	if pgErr, ok := errors.AsType[*pgconn.PgError](err); ok {
 		return pgErr.Code
 	}
 	return ""

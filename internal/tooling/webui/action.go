@@ -97,8 +97,7 @@ func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
 
 	// The action outlives its request, because a browser abandons that at the second click of a double click.
 	result, err := h.submissions.once(r.PostForm, func() (actionResult, error) { return h.run(context.WithoutCancel(ctx), request) })
-	var rejection *requestError
-	if errors.As(err, &rejection) {
+	if rejection, ok := errors.AsType[*requestError](err); ok {
 		h.renderError(ctx, w, h.newPage(ctx), "Action rejected", rejection)
 		return
 	}

@@ -130,8 +130,7 @@ func featureOff(message string, feature Feature) error {
 }
 
 func (h handler) renderError(ctx context.Context, w http.ResponseWriter, p *page, title string, err error) {
-	var mistake *requestError
-	if errors.As(err, &mistake) {
+	if mistake, ok := errors.AsType[*requestError](err); ok {
 		p.Problem = &problem{Title: title, Message: mistake.message}
 		h.render(ctx, w, mistake.status, p)
 		return

@@ -104,8 +104,7 @@ func keyFilter(v *view, source, key string) filter {
 // checkOrderingKey rejects a key that no message can have. The rules are those of a source.
 func checkOrderingKey(key string) error {
 	err := idempotency.ValidateKey(key, "x")
-	var invalid *idempotency.InvalidKeyError
-	if errors.As(err, &invalid) {
+	if invalid, ok := errors.AsType[*idempotency.InvalidKeyError](err); ok {
 		return badRequest("The ordering key " + invalid.Reason + ". Enter the exact key, or follow its link in a list.")
 	}
 	return err

@@ -110,8 +110,7 @@ var refusedTLS = regexp.MustCompile(`\n[^\n]*server refused TLS connection`)
 
 // connectionError omits a failed TLS attempt if a later one reached the server, whose error is then the real cause.
 func connectionError(err error) error {
-	var fromServer *pgconn.PgError
-	if errors.As(err, &fromServer) {
+	if _, ok := errors.AsType[*pgconn.PgError](err); ok {
 		err = errors.New(refusedTLS.ReplaceAllString(err.Error(), ""))
 	}
 	return fmt.Errorf("connect to the database: %w", err)

@@ -208,8 +208,7 @@ func exists(path string) bool {
 
 // withoutPath removes the path from an error of package os, for a message that already has it.
 func withoutPath(err error) error {
-	var pathErr *fs.PathError
-	if errors.As(err, &pathErr) {
+	if pathErr, ok := errors.AsType[*fs.PathError](err); ok {
 		return pathErr.Err
 	}
 	return err
