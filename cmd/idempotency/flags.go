@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -15,6 +14,9 @@ import (
 // requireExactInput makes a command and its subcommands reject what a script passes if one of its variables is not set, and the
 // second of two values. Any guess, such as a default or the last value, could change something that the operator did not name.
 func requireExactInput(command *cobra.Command) {
+	// Cobra would add these two later, and its help would then list them unlike the other switches.
+	command.InitDefaultHelpFlag()
+	command.InitDefaultVersionFlag()
 	command.LocalFlags().VisitAll(func(flag *pflag.Flag) {
 		flag.Value = &exactValue{Value: flag.Value, flag: flag, command: command}
 	})
@@ -86,19 +88,10 @@ type valueError struct {
 
 func (e *valueError) Error() string { return "--" + e.flag + ": " + e.problem }
 
-// explainFlagError removes the value that pflag adds to a valueError, and replaces the error of package strconv for a flag that takes
-// an integer.
+// explainFlagError removes the value that pflag adds to a valueError.
 func explainFlagError(_ *cobra.Command, err error) error {
 	if rejected, ok := errors.AsType[*valueError](err); ok {
 		return rejected
 	}
-	var number *strconv.NumError
-	if !errors.As(err, &number) || number.Func != "ParseInt" {
-		return err
-	}
-	problem := "expected a whole number, without a unit or separators"
-	if errors.Is(number, strconv.ErrRange) {
-		problem = "the number is out of range"
-	}
-	return errors.New(strings.TrimSuffix(err.Error(), number.Error()) + problem)
+	return err
 }

@@ -39,7 +39,7 @@ func TestReferenceMatchesHelp(t *testing.T) {
 
 var (
 	// sharedFlag matches the flags that the page describes once. The --dsn of demo differs, and does not match.
-	sharedFlag = regexp.MustCompile(`(?m)^ +(-h, --help .*|--dsn DSN [^(]*\(default\s+\$DATABASE_URL\)|--table NAME [^)]*\))\n`)
+	sharedFlag = regexp.MustCompile(`(?m)^ +(-h, --help.*|--dsn DSN [^(]*\(default\s+\$DATABASE_URL\)|--table NAME [^)]*\))\n`)
 
 	emptyFlagSection = regexp.MustCompile(`\nFlags:\n(\n|$)`)
 )
