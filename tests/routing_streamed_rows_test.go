@@ -314,6 +314,23 @@ func TestFailedStreamedWriteIsRolledBackByClose(t *testing.T) {
 	})
 }
 
+func TestScanErrorNamesItsColumn(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openDB(t, dbOptions{})
+		for name, dest := range map[string]any{"number": new(int), "Scanner": new(sql.NullInt64), "slice": new([]int)} {
+			scan := func(db *gorm.DB) error {
+				return db.Raw("SELECT 1 AS a, 'x' AS b, 3 AS c").Row().Scan(new(int), dest, new(int))
+			}
+			want := scan(db)
+			got := viaDo(db, name, scan)
+			if want == nil || got == nil || got.Error() != want.Error() {
+				t.Errorf("%s: got %v in a handler, and %v outside", name, got, want)
+			}
+		}
+	})
+}
+
 func TestRawBytesSurviveAStatementInTheLoop(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -36,15 +36,10 @@ type rows struct {
 	err error
 	// done is called with the result of a streamed read. It may be nil.
 	done func(error)
-
-	// The following fields are for NextRow and ScanColumn.
-
-	// atRow reports that source is positioned on the current row, which has not been buffered.
+	// atRow reports that source is positioned on the current row.
 	atRow bool
-	// current is the current row once it has been buffered.
+	// current is the current row once it has been copied from source.
 	current []driver.Value
-	// dests collects the destinations of the current row's columns.
-	dests []any
 }
 
 // resultSet is the result of a later statement in the same query.
@@ -115,11 +110,13 @@ func (r *rows) bufferAll() error {
 func (r *rows) bufferRemaining() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.atRow {
-		r.atRow = false
-		r.current = make([]driver.Value, len(r.columns))
-		r.scan(r.current)
+	if r.atRow && r.current == nil {
+		row := make([]driver.Value, len(r.columns))
+		if r.scan(row) {
+			r.current = row
+		}
 	}
+	r.atRow = false
 	for r.source != nil {
 		row := make([]driver.Value, len(r.columns))
 		if r.read(row) {
@@ -217,22 +214,6 @@ func (r *rows) end(err error) {
 	if r.err != nil {
 		r.buffered = nil // These rows describe work that is rolled back.
 	}
-}
-
-// Next implements driver.Rows.
-func (r *rows) Next(row []driver.Value) error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	switch {
-	case len(r.buffered) > 0:
-		copy(row, r.buffered[0])
-		r.buffered[0] = nil // Let the garbage collector free the row.
-		r.buffered = r.buffered[1:]
-		return nil
-	case r.source != nil && r.read(row):
-		return nil
-	}
-	return r.endOfRows()
 }
 
 // endOfRows returns the error that ends the application's loop over the rows. It requires r.mu.

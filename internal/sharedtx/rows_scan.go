@@ -1,8 +1,13 @@
 package sharedtx
 
 import (
+	"cmp"
 	"database/sql"
 	"database/sql/driver"
+	"errors"
+	"reflect"
+	"slices"
+	"time"
 )
 
 // NextRow implements driver.RowsColumnScanner. That interface lets pgx scan arrays and ranges directly into the
@@ -15,6 +20,7 @@ func (r *rows) NextRow() error {
 	switch {
 	case len(r.buffered) > 0:
 		r.current = r.buffered[0]
+		r.buffered[0] = nil // Let the garbage collector free the row.
 		r.buffered = r.buffered[1:]
 		return nil
 	case r.source != nil && r.advance():
@@ -24,49 +30,76 @@ func (r *rows) NextRow() error {
 	return r.endOfRows()
 }
 
-// ScanColumn implements driver.RowsColumnScanner. It collects the destinations and scans the whole row when it is called
-// for the last column, because another statement may need the connection between two calls.
-func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
-	r.dests = append(r.dests[:index], dest)
-	if len(r.dests) < len(r.columns) {
-		return nil
-	}
-	unassigned, err := r.scanRow()
-	if err != nil {
+// Next implements driver.Rows. database/sql calls NextRow and ScanColumn instead.
+func (r *rows) Next(row []driver.Value) error {
+	if err := r.NextRow(); err != nil {
 		return err
 	}
-	for i, value := range unassigned {
-		if value == nil {
-			continue
-		}
-		if err := sql.ConvertAssign(ctx, r.dests[i], *value); err != nil {
+	current, err := r.currentRow()
+	copy(row, current)
+	return err
+}
+
+// ScanColumn implements driver.RowsColumnScanner.
+func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
+	if needsDriver(dest) {
+		if isScanned, err := r.scanInDriver(index, dest); isScanned {
 			return err
 		}
 	}
-	return nil
+	row, err := r.currentRow()
+	if err != nil {
+		return err
+	}
+	return sql.ConvertAssign(ctx, dest, row[index]) // A sql.Scanner may use the database, so r.mu must not be held.
 }
 
-// scanRow scans the current row into dests where it can. It returns the values that the caller must still assign, with
-// nil for the other columns. A sql.Scanner is always left to the caller: it may use the database itself, so it must not
-// run while the connection is in use. So is sql.RawBytes, which would refer to memory that buffering overwrites.
-func (r *rows) scanRow() ([]*driver.Value, error) {
+// needsDriver reports whether dest points to a collection or a struct that database/sql may not be able to fill.
+func needsDriver(dest any) bool {
+	for t := reflect.TypeOf(dest); t != nil && t.Kind() == reflect.Pointer && t.Name() == ""; t = t.Elem() {
+		if t.Implements(reflect.TypeFor[sql.Scanner]()) {
+			return false
+		}
+		switch t.Elem() {
+		case reflect.TypeFor[[]byte](), reflect.TypeFor[sql.RawBytes](), reflect.TypeFor[time.Time]():
+			return false
+		}
+		switch t.Elem().Kind() {
+		case reflect.Array, reflect.Map, reflect.Slice, reflect.Struct:
+			return true
+		}
+	}
+	return false
+}
+
+// scanInDriver has the driver scan one column of the current row, unless source has left that row.
+func (r *rows) scanInDriver(index int, dest any) (isScanned bool, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	values := make([]*driver.Value, len(r.dests))
 	if !r.atRow {
-		for i := range r.current {
-			values[i] = &r.current[i]
-		}
-		return values, r.err
+		return false, nil
 	}
-	scanArgs := make([]any, len(r.dests))
-	for i, dest := range r.dests {
-		scanArgs[i] = dest
-		switch dest.(type) {
-		case sql.Scanner, *sql.RawBytes:
-			values[i] = new(driver.Value)
-			scanArgs[i] = (*any)(values[i])
-		}
+	var discarded any
+	dests := slices.Repeat([]any{&discarded}, len(r.columns))
+	dests[index] = dest
+	err = r.source.Scan(dests...)
+	return true, cmp.Or(errors.Unwrap(err), err) // The caller adds the column's index and name again.
+}
+
+// currentRow returns the values of the current row, which stay valid when another statement uses the connection.
+func (r *rows) currentRow() ([]driver.Value, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.current != nil {
+		return r.current, nil
 	}
-	return values, r.source.Scan(scanArgs...)
+	if !r.atRow { // The row could not be buffered.
+		return nil, r.endOfRows()
+	}
+	row := make([]driver.Value, len(r.columns))
+	if err := r.scanInto(row); err != nil {
+		return nil, err
+	}
+	r.current = row
+	return row, nil
 }
