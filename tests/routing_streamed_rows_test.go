@@ -331,6 +331,28 @@ func TestScanErrorNamesItsColumn(t *testing.T) {
 	})
 }
 
+// quoted is a scalar with a conversion that only pgx knows.
+type quoted string
+
+func (q *quoted) ScanBytes(value []byte) error {
+	*q = quoted("'" + string(value) + "'")
+	return nil
+}
+
+func TestPgxScansItsOwnDestinationsInAHandler(t *testing.T) {
+	t.Parallel()
+	db := openDB(t, dbOptions{})
+	var numbers []int
+	var text quoted
+	var object map[string]int
+	requireNoError(t, viaDo(db, "e", func(tx *gorm.DB) error {
+		return tx.Raw(`SELECT ARRAY[1, 2], 'x'::bytea, '{"a": 3}'::jsonb`).Row().Scan(&numbers, &text, &object)
+	}))
+	if got := fmt.Sprint(numbers, text, object); got != "[1 2]'x'map[a:3]" {
+		t.Errorf("scanned %s", got)
+	}
+}
+
 func TestRawBytesSurviveAStatementInTheLoop(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -51,26 +51,29 @@ func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
 	if err != nil {
 		return err
 	}
-	return sql.ConvertAssign(ctx, dest, row[index]) // A sql.Scanner may use the database, so r.mu must not be held.
+	return sql.ConvertAssign(ctx, dest, row[index]) // A sql.Scanner may use another handle, which needs r.mu.
 }
 
-// needsDriver reports whether dest points to a collection or a struct that database/sql may not be able to fill.
+// needsDriver reports whether dest may need a driver's own conversion. Types that database/sql converts in the same way, and
+// each sql.Scanner, do not.
 func needsDriver(dest any) bool {
-	for t := reflect.TypeOf(dest); t != nil && t.Kind() == reflect.Pointer && t.Name() == ""; t = t.Elem() {
-		if t.Implements(reflect.TypeFor[sql.Scanner]()) {
+	for t := reflect.TypeOf(dest); t != nil; t = t.Elem() {
+		switch {
+		case t.Implements(reflect.TypeFor[sql.Scanner]()):
 			return false
-		}
-		switch t.Elem() {
-		case reflect.TypeFor[[]byte](), reflect.TypeFor[sql.RawBytes](), reflect.TypeFor[time.Time]():
-			return false
-		}
-		switch t.Elem().Kind() {
-		case reflect.Array, reflect.Map, reflect.Slice, reflect.Struct:
+		case t.Implements(reflect.TypeFor[bytesScanner]()):
 			return true
+		case t == reflect.TypeFor[[]byte](), t == reflect.TypeFor[sql.RawBytes](), t == reflect.TypeFor[time.Time]():
+			return false
+		case t.Kind() != reflect.Pointer || t.Name() != "": // A named pointer can point to itself.
+			return slices.Contains([]reflect.Kind{reflect.Array, reflect.Map, reflect.Slice, reflect.Struct}, t.Kind())
 		}
 	}
 	return false
 }
+
+// bytesScanner is pgtype.BytesScanner.
+type bytesScanner interface{ ScanBytes(value []byte) error }
 
 // scanInDriver has the driver scan one column of the current row, unless source has left that row.
 func (r *rows) scanInDriver(index int, dest any) (isScanned bool, err error) {
