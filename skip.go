@@ -127,16 +127,16 @@ func (c *call) overruleSkip(err error) error {
 		return nil
 	}
 	if failures := failuresBesideSkip(err); len(failures) > 0 {
-		return &unskippedError{error: err, failures: failures}
+		return &unskippedError{original: err, failures: failures}
 	}
 	if !c.inner.skipped.Load() {
 		return nil
 	}
 	if c.inner.executed.Load() {
-		return fmt.Errorf("%w: %w", errSkipDiscardsEvents, &unskippedError{error: err})
+		return fmt.Errorf("%w: %w", errSkipDiscardsEvents, &unskippedError{original: err})
 	}
 	if hidden := c.inner.failuresIn(err); len(hidden) > 0 {
-		return &unskippedError{error: err, failures: hidden}
+		return &unskippedError{original: err, failures: hidden}
 	}
 	c.warnOfInnerSkip()
 	return nil
@@ -157,14 +157,15 @@ func (c *call) warnOfInnerSkip() {
 
 // unskippedError is an error that no longer matches ErrSkip, but still matches everything else.
 type unskippedError struct {
-	error
+	original error
 
 	// failures are the errors that were joined with ErrSkip.
 	failures []error
 }
 
+func (e *unskippedError) Error() string   { return e.original.Error() }
 func (e *unskippedError) Unwrap() []error { return slices.Clone(e.failures) }
 func (e *unskippedError) Is(target error) bool {
-	return target != ErrSkip && errors.Is(e.error, target)
+	return target != ErrSkip && errors.Is(e.original, target)
 }
-func (e *unskippedError) As(target any) bool { return errors.As(e.error, target) }
+func (e *unskippedError) As(target any) bool { return errors.As(e.original, target) }

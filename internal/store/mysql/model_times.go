@@ -41,7 +41,7 @@ func storeInUTC(field *schema.Field) {
 		if isZero {
 			return value, true
 		}
-		instant, _ := reflect.Indirect(reflect.ValueOf(value)).Interface().(time.Time)
+		instant, _ := reflect.TypeAssert[time.Time](reflect.Indirect(reflect.ValueOf(value)))
 		return utcTime(instant), false
 	}
 }
