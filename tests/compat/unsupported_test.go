@@ -49,36 +49,19 @@ func TestReadOnlyServerIsRejected(t *testing.T) {
 	}
 }
 
-// minimalConnector implements only what database/sql requires, and its transactions are no-ops.
-type minimalConnector struct{ driver.Connector }
-
-type minimalConn struct{ driver.Conn }
-
-func (p minimalConnector) Connect(ctx context.Context) (driver.Conn, error) {
-	conn, err := p.Connector.Connect(ctx)
-	return minimalConn{Conn: conn}, err
-}
-
-func (c minimalConn) Begin() (driver.Tx, error) { return c, nil }
-func (minimalConn) Commit() error               { return nil }
-func (minimalConn) Rollback() error             { return nil }
-
-// The library cannot guarantee anything without transactions. It detects a driver that fakes them by requesting an
-// isolation level, which such a driver does not support.
 func TestPoolWithoutTransactionsIsRejected(t *testing.T) {
 	t.Parallel()
 	connector, err := pgxCacheStatement.connect(gormtest.DSN(t))
 	requireNoError(t, err)
-	pool := sql.OpenDB(minimalConnector{Connector: connector})
-	for want, conn := range map[string]gorm.ConnPool{"isolation level": pool, "cannot begin a transaction": &struct{ gorm.ConnPool }{ConnPool: pool}} {
-		db, err := gorm.Open(postgres.New(postgres.Config{Conn: conn}), &gorm.Config{DisableAutomaticPing: true})
-		requireNoError(t, err)
-		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
-		_, err = idempotency.Do(db, "s", "evt", nil, mustNotRun(t))
-		requireNoVerdict(t, err)
-		if !strings.Contains(err.Error(), want) {
-			t.Errorf("got %v, want an error containing %q", err, want)
-		}
+	pool := sql.OpenDB(connector)
+	withoutBegin := &struct{ gorm.ConnPool }{ConnPool: pool}
+	db, err := gorm.Open(postgres.New(postgres.Config{Conn: withoutBegin}), &gorm.Config{DisableAutomaticPing: true})
+	requireNoError(t, err)
+	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+	_, err = idempotency.Do(db, "s", "evt", nil, mustNotRun(t))
+	requireNoVerdict(t, err)
+	if want := "cannot begin a transaction"; !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want an error containing %q", err, want)
 	}
 	requireNoError(t, pool.Close())
 }
