@@ -107,13 +107,13 @@ groups:
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#deleted-early
 
   # idempotency_findings comes from ObserveTable, and idempotency_finding from the recipe. The findings dead-letters,
-  # failing-messages and stalled-inbox have their own rules above.
+  # failing-messages, stalled-inbox and inbox-table have their own rules.
   - name: idempotency-findings
     rules:
       - alert: IdempotencyCritical
         expr: >-
           max(
-            idempotency_findings{check=~"schema|inbox-schema|privileges|deleted-early|outside-group"} > 0
+            idempotency_findings{check=~"schema|inbox-schema|privileges|api-access|deleted-early|outside-group"} > 0
             or idempotency_finding{severity="critical"} > 0
           )
           without (severity, instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
@@ -123,14 +123,14 @@ groups:
           severity: critical
         annotations:
           summary: 'idempotency doctor reports {{ $labels.check }}'
-          description: Deliveries fail, or events can be processed twice. Act now.
+          description: Deliveries fail, events can be processed twice, or responses are exposed. Act now.
           runbook_url: 'https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#{{ $labels.check }}'
 
       - alert: IdempotencyWarning
         expr: >-
           max(
-            idempotency_findings{check!~"schema|inbox-schema|privileges|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox"} > 0
-            or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox"} > 0
+            idempotency_findings{check!~"schema|inbox-schema|privileges|api-access|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox|inbox-table"} > 0
+            or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox|inbox-table"} > 0
           )
           without (severity, instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
             host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,
