@@ -51,7 +51,7 @@ func newApplication(t *testing.T, repository, cache string) shell {
 	)
 	user := shell{t: t, dir: filepath.Join(t.TempDir(), "shop"), env: env}
 	requireNoError(t, os.Mkdir(user.dir, 0o700))
-	startApplication(user, applicationImports)
+	startApplication(user)
 	tidy(user, applicationImports)
 	addChecksums(user)
 	return user

@@ -17,10 +17,6 @@ const (
 	downloadLimit = 5 * megabyte
 )
 
-// patchedDrivers are modules that even the newest GORM requires in a version with known bugs or advisories. The limit
-// excludes their upgrade, which an application needs with or without the library.
-var patchedDrivers = []string{"github.com/jackc/pgx/v5", "github.com/mattn/go-sqlite3"}
-
 // An application on GORM and PostgreSQL adds the library, with a module cache that has only what it needed before.
 func TestTidyDownloadsLittle(t *testing.T) {
 	t.Parallel()
@@ -41,7 +37,7 @@ func TestTidyDownloadsLittle(t *testing.T) {
 			cache := t.TempDir()
 			user := shell{t: t, dir: t.TempDir(), env: userEnvironment(t, repository, cache)}
 			imports := slices.Concat([]string{"gorm.io/driver/postgres", "gorm.io/gorm"}, test.before)
-			startApplication(user, slices.Concat(imports, patchedDrivers))
+			startApplication(user)
 			tidy(user, imports)
 			before := downloadedBytes(t, cache)
 
@@ -58,15 +54,11 @@ func TestTidyDownloadsLittle(t *testing.T) {
 	}
 }
 
-// startApplication writes a go.mod with the versions of modules that the library requires. With older ones, the
-// library's requirements would also upgrade modules that the application has already downloaded.
-func startApplication(user shell, modules []string) {
-	developer := shell{t: user.t, dir: checkout}
-	required := developer.run("go", slices.Concat([]string{"list", "-m"}, modules)...)
-	user.run("go", "mod", "init", "example.com/shop")
-	for line := range strings.Lines(required) {
-		user.run("go", "mod", "edit", "-require", strings.Join(strings.Fields(line), "@"))
-	}
+// startApplication writes a go.mod that is as current as the library's. The limit thus excludes upgrades of modules that the
+// application has already downloaded. go mod tidy then removes the requirements that the application does not need.
+func startApplication(user shell) {
+	user.run("cp", absolute(user.t, "go.mod"), "go.mod")
+	user.run("go", "mod", "edit", "-module", "example.com/shop")
 }
 
 func tidy(user shell, imports []string) {
