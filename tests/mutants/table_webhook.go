@@ -85,8 +85,8 @@ var webhookMutants = []mutant{
 	{
 		name:  "owners-share-a-response",
 		file:  "webhook/idempotency_key.go",
-		old:   "strconv.Quote(owner)",
-		new:   `strconv.Quote("")`,
+		old:   "quoteStored(owner)",
+		new:   `quoteStored("")`,
 		pkg:   "tests/webhook",
 		tests: []string{"TestAPI"},
 	},
