@@ -64,8 +64,8 @@ var ownTransactions = map[string]optionEntryPoint{
 		return postEvent(db.Statement.Context, id, webhook.EventID(db, senderWithEarlierID, opts...)(asHTTPHandler(db, handler)))
 	},
 	"IdempotencyKey": func(db *gorm.DB, id string, handler func(*gorm.DB) error, _ ...idempotency.Option) error {
-		middleware := webhook.IdempotencyKey(db, func(*http.Request) string { return "client" })
-		quoted := `"` + id + `"` // A quoted key has an earlier ID.
+		middleware := webhook.IdempotencyKey(db, func(*http.Request) string { return "client \U0001fae9" })
+		quoted := `"` + id + `"` // A quoted key of an owner with a character from Unicode 16 has three earlier IDs.
 		return postEvent(db.Statement.Context, quoted, middleware(asHTTPHandler(db, handler)))
 	},
 	"Inbox.Handle": func(db *gorm.DB, id string, handler func(*gorm.DB) error, opts ...idempotency.Option) error {

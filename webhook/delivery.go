@@ -18,11 +18,11 @@ type delivery struct {
 	source string
 	id     string
 
-	// earlierID is the ID under which an earlier version of the application may have stored the event. It is ignored if
-	// it is empty, a placeholder or equal to id.
-	earlierID string
+	// earlierIDs are the IDs under which an earlier version of the application may have stored the event. One that is
+	// empty, a placeholder or equal to id is ignored.
+	earlierIDs []string
 
-	// earlierIDShared is true if events with different payloads can have the same earlierID.
+	// earlierIDShared is true if events with different payloads can have the same earlier ID.
 	earlierIDShared bool
 
 	// body is what the handler reads.
@@ -55,15 +55,15 @@ func (d delivery) event() Event {
 	return Event{Source: d.source, ID: d.id}
 }
 
-// do claims the delivery's key and runs handle, like [idempotency.Do]. If the event is already stored under its earlier
+// do claims the delivery's key and runs handle, like [idempotency.Do]. If the event is already stored under an earlier
 // ID, do skips handle, copies that response to the new key, and returns it.
 func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
-	lookup := &earlierLookup{delivery: d}
+	lookups := d.earlierLookups()
 	var handlerErr error
 	var earlier *idempotency.Result
 	result, err := idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) (err error) {
 		defer func() { handlerErr = err }()
-		earlier, err = lookup.find(tx)
+		earlier, err = lookups.find(tx)
 		if err != nil {
 			return err
 		}
@@ -71,7 +71,7 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 			return idempotency.RespondRaw(tx, earlier.Status, earlier.Header, earlier.Body)
 		}
 		return handle(tx)
-	}, lookup.callOptions()...)
+	}, lookups.addOptions(d.opts)...)
 
 	// A mismatch can also come from the handler or the earlier ID instead of this key.
 	keyMismatch := errors.Is(err, idempotency.ErrDigestMismatch) && !errors.Is(handlerErr, idempotency.ErrDigestMismatch)
@@ -87,18 +87,26 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 	return result, nil
 }
 
-// hasEarlierID reports whether the event may have a key under another ID.
-func (d delivery) hasEarlierID() bool {
-	couldBeStored := !placeholder.Is(d.earlierID) && len(d.earlierID) <= maxIDBytes
-	return couldBeStored && d.earlierID != d.id
+// earlierLookups returns a lookup for each other ID under which the event may have a key.
+func (d delivery) earlierLookups() earlierLookups {
+	var lookups earlierLookups
+	for _, id := range d.earlierIDs {
+		couldBeStored := !placeholder.Is(id) && len(id) <= maxIDBytes
+		if couldBeStored && id != d.id {
+			lookups = append(lookups, &earlierLookup{delivery: d, earlierID: id})
+		}
+	}
+	return lookups
 }
 
-// earlierLookup looks a delivery up under its earlier ID, normally at the start of its transaction.
+// earlierLookup looks a delivery up under one earlier ID, normally at the start of its transaction.
 //
 // At MySQL's REPEATABLE READ, a read there would take the transaction's snapshot, and the handler would read old rows even
 // after a row lock. The call then makes the lookup itself, just before its claim.
 type earlierLookup struct {
 	delivery
+
+	earlierID string
 
 	// reported is true if the call has made the lookup, and has set result and err.
 	reported bool
@@ -108,16 +116,11 @@ type earlierLookup struct {
 
 var withLookup = snapshot.WithLookup.(func(id string, report func(*idempotency.Result, error)) idempotency.Option)
 
-// callOptions returns the options for the delivery's call of Do.
-func (l *earlierLookup) callOptions() []idempotency.Option {
-	if !l.hasEarlierID() {
-		return l.opts
-	}
-	return append(slices.Clip(l.opts), withLookup(l.earlierID, func(result *idempotency.Result, err error) {
-		l.reported = true
-		l.result = result
-		l.err = err
-	}))
+// report receives the result of a lookup that the call has made.
+func (l *earlierLookup) report(result *idempotency.Result, err error) {
+	l.reported = true
+	l.result = result
+	l.err = err
 }
 
 // replay is idempotency.Replay for the earlier ID.
@@ -130,11 +133,8 @@ func (l *earlierLookup) replay(tx *gorm.DB) (*idempotency.Result, error) {
 	return idempotency.Replay(tx, l.source, l.earlierID, l.payload, opts...)
 }
 
-// find returns the response stored under the event's earlier ID, or nil if there is none.
+// find returns the response stored under the earlier ID, or nil if there is none.
 func (l *earlierLookup) find(tx *gorm.DB) (*idempotency.Result, error) {
-	if !l.hasEarlierID() {
-		return nil, nil
-	}
 	result, err := l.replay(tx)
 	switch {
 	case err == nil:
@@ -147,4 +147,25 @@ func (l *earlierLookup) find(tx *gorm.DB) (*idempotency.Result, error) {
 		return nil, errEarlierInFlight
 	}
 	return nil, err
+}
+
+// earlierLookups are the lookups of one delivery.
+type earlierLookups []*earlierLookup
+
+// addOptions returns opts with the options that let Do make the lookups.
+func (lookups earlierLookups) addOptions(opts []idempotency.Option) []idempotency.Option {
+	for _, lookup := range lookups {
+		opts = append(slices.Clip(opts), withLookup(lookup.earlierID, lookup.report))
+	}
+	return opts
+}
+
+// find returns the first response that is stored under an earlier ID, or nil if there is none.
+func (lookups earlierLookups) find(tx *gorm.DB) (*idempotency.Result, error) {
+	for _, lookup := range lookups {
+		if result, err := lookup.find(tx); result != nil || err != nil {
+			return result, err
+		}
+	}
+	return nil, nil
 }

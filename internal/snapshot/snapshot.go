@@ -4,7 +4,7 @@
 // The package imports nothing.
 package snapshot
 
-// WithLookup returns an option of idempotency.Do. Its type is:
+// WithLookup returns an option of idempotency.Do, which takes one for each ID. Its type is:
 //
 //	func(id string, report func(*idempotency.Result, error)) idempotency.Option
 //

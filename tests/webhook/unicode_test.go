@@ -2,7 +2,9 @@ package webhook_test
 
 import (
 	"bytes"
+	"database/sql"
 	"net/http"
+	"net/url"
 	"testing"
 
 	"gorm.io/gorm"
@@ -47,23 +49,29 @@ func TestOwnerIsStoredAsInUnicode15(t *testing.T) {
 
 func TestKeyOfAnOwnerIsReplayedWhicheverGoStoredIt(t *testing.T) {
 	t.Parallel()
+	const escaped, unescaped = `POST / "\U0001fae9" `, `POST / "` + newEmoji + `" `
 	testdb.Each(t, func(t *testing.T) {
-		for version, id := range map[string]string{
-			"Go 1.26": `POST / "\U0001fae9" k1`,
-			"Go 1.27": `POST / "` + newEmoji + `" k1`,
-		} {
-			db := open(t)
-			_, err := idempotency.Do(db, "http", id, []byte("\n"), func(tx *gorm.DB) error {
-				return idempotency.Respond(tx, http.StatusCreated, "stored")
-			})
-			if err != nil {
-				t.Fatal(err)
-			}
-			for _, key := range []string{"k1", `"k1"`} {
+		// At REPEATABLE READ, MySQL looks the earlier IDs up before the claim.
+		for _, level := range []sql.IsolationLevel{sql.LevelReadCommitted, sql.LevelRepeatableRead} {
+			db := openWith(t, idempotency.Config{Isolation: level})
+			for header, id := range map[string]string{
+				`k1`:   escaped + `k1`,
+				`"k2"`: escaped + `k2`,
+				`"k3"`: escaped + `"k3"`,
+				`k4`:   unescaped + `k4`,
+				`"k5"`: unescaped + `k5`,
+				`"k6"`: unescaped + `"k6"`,
+			} {
+				_, err := idempotency.Do(db, "http", id, []byte("\n"), func(tx *gorm.DB) error {
+					return idempotency.Respond(tx, http.StatusCreated, "stored")
+				})
+				if err != nil {
+					t.Fatal(err)
+				}
 				runs := 0
-				w := send(apiOf(db, newEmoji, &runs), http.MethodPost, "/", "", "Idempotency-Key", key)
+				w := send(apiOf(db, newEmoji, &runs), http.MethodPost, "/", "", "Idempotency-Key", header)
 				if w.Code != http.StatusCreated || runs != 0 {
-					t.Errorf("%s, key %s: got status %d after %d runs, want a replay of 201", version, key, w.Code, runs)
+					t.Errorf("%v, stored as %s: got status %d after %d runs, want a replay of 201", level, id, w.Code, runs)
 				}
 			}
 		}
@@ -79,16 +87,17 @@ func TestQueryDigestIsNamedAsInUnicode15(t *testing.T) {
 			RequestID:     webhook.QueryID("id"),
 			VerifyRequest: func(*http.Request, []byte) error { return nil },
 			Ignore:        []string{"/ë", "/" + newEmoji},
+			Keep:          []string{"?id", "?" + newEmoji},
 		}
-		handler := webhook.Handler(db, sender, func(*gorm.DB, webhook.Event) error { return nil })
-		if w := send(handler, http.MethodGet, "/?id=1", ""); w.Code != http.StatusOK {
-			t.Fatalf("got %d %s, want 200", w.Code, w.Body)
+		event := webhook.Event{ID: "1", URL: &url.URL{RawQuery: "id=1"}}
+		if _, err := webhook.Process(db, sender, event, func(*gorm.DB) error { return nil }); err != nil {
+			t.Fatal(err)
 		}
 		key, err := idempotency.Lookup(t.Context(), db, "sms", "1")
 		if err != nil {
 			t.Fatal(err)
 		}
-		if want := `url-query["/ë" "/\U0001fae9"]:`; !bytes.HasPrefix(key.PayloadDigest, []byte(want)) {
+		if want := `url-query["/ë" "/\U0001fae9"] of ["id" "\U0001fae9"]:`; !bytes.HasPrefix(key.PayloadDigest, []byte(want)) {
 			t.Errorf("got the digest %+q, want the prefix %s", key.PayloadDigest, want)
 		}
 	})
