@@ -149,7 +149,7 @@ func (d *discardCommand) unreadableTableNotes(ctx context.Context) []string {
 // nothingToDiscard returns the reason why a target has no matches.
 func (d *discardCommand) nothingToDiscard(ctx context.Context, t target) error {
 	if t.event != nil {
-		if held, isHeld := heldMessage(*t.event); isHeld {
+		if held, isHeld := t.event.HeldMessage(); isHeld {
 			return fmt.Errorf("nothing was changed, because %v is pending: it waits for %s, which has the same ordering key. "+
 				`To discard it, first run "idempotency cancel"`, t.event.Key, describePredecessor(held))
 		}

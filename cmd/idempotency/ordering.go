@@ -70,9 +70,8 @@ func (a *application) hasMessages(ctx context.Context, sequence store.Sequence) 
 func sequencesOf(event triage.Record) []store.Sequence {
 	var sequences []store.Sequence
 	for _, message := range event.Messages {
-		sequence := store.Sequence{Source: message.Key.Source, OrderingKey: message.OrderingKey}
-		if hasOrderingKey(message) && !slices.Contains(sequences, sequence) {
-			sequences = append(sequences, sequence)
+		if hasOrderingKey(message) && !slices.Contains(sequences, message.Sequence()) {
+			sequences = append(sequences, message.Sequence())
 		}
 	}
 	return sequences

@@ -162,19 +162,13 @@ func (r *retryCommand) plan(command *cobra.Command, args []string, db *gorm.DB) 
 
 // kindsOf returns the kinds of a target's messages that the command changes.
 func (r *retryCommand) kindsOf(t target) triage.Kinds {
-	kinds := triage.Retryable
 	switch {
 	case t.event == nil:
-		return kinds
+		return triage.Retryable
 	case r.last:
 		return triage.DeadLetters | triage.AllPending
-	case r.force:
-		kinds |= triage.Running
 	}
-	if _, hasPredecessor := heldMessage(*t.event); !hasPredecessor { // A killed worker may not have resumed the key.
-		kinds |= triage.Held
-	}
-	return kinds
+	return t.event.RetryKinds(triage.RetryOptions{Force: r.force})
 }
 
 // apply prints the plan, and carries it out once it is confirmed. It returns what it has changed and skipped, also with an
@@ -295,7 +289,7 @@ func (r *retryCommand) orderNotes(plan retryPlan) []string {
 		notes = append(notes, "--rate does not limit held messages. They follow a retried message as fast as the workers can process them.")
 	}
 	if plan.event != nil && !r.last {
-		if held, hasPredecessor := heldMessage(*plan.event); hasPredecessor {
+		if held, hasPredecessor := plan.event.HeldMessage(); hasPredecessor {
 			notes = append(notes, "The event will still wait for "+describePredecessor(held)+", which has the same ordering key.")
 		}
 	}
@@ -378,7 +372,7 @@ func describeFailuresWithoutPayload(count int64) string {
 
 // cannotRetry returns the reason why an event has neither a dead letter nor a waiting message.
 func cannotRetry(event triage.Record) error {
-	held, isHeld := heldMessage(event)
+	held, isHeld := event.HeldMessage()
 	switch {
 	case isHeld && !event.Has(triage.Retryable):
 		return fmt.Errorf("nothing was changed, because %v waits for %s, which has the same ordering key. "+

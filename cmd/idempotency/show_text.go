@@ -29,7 +29,7 @@ func printEventTable(out io.Writer, columns int, events []triage.Record) {
 		rows = append(rows, keyRow(store.KeySummary{
 			Key:       event.Key,
 			ClaimedAt: event.Row.ClaimedAt.UTC(),
-			Complete:  event.Row.CompletedAt != nil,
+			Complete:  !event.IsIncomplete(),
 			Status:    event.Row.Status,
 			BodySize:  int64(len(event.Row.Body)),
 		}))
@@ -89,7 +89,7 @@ func printFields(out io.Writer, columns int, fields []field) {
 func stateLine(event triage.Record) string {
 	switch event.State() {
 	case triage.Processed:
-		if event.Row.CompletedAt == nil {
+		if event.IsIncomplete() {
 			return "incomplete: writes may be missing; see docs/reference/transactions.md#incomplete-keys"
 		}
 		return "processed"
@@ -272,7 +272,7 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 	if len(event.Messages) > 0 && !s.showsPayload {
 		suggest("See the payload", "show --payload")
 	}
-	if held, isHeld := heldMessage(event); isHeld {
+	if held, isHeld := event.HeldMessage(); isHeld {
 		suggestions = append(suggestions, suggestion{purpose: "See the message that it waits for", line: s.commandLine("show", held.WaitsForKey())})
 	}
 	for _, sequence := range sequencesOf(event) {
@@ -287,7 +287,8 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 		suggest("Fix the cause and have the event redelivered, or run it without order", "retry")
 	default:
 		suggest("Fix the cause, then retry the event", "retry")
-		if event.CheckRetryLast() == nil && slices.ContainsFunc(retryable, blocksItsKey) {
+		blocksItsKey := func(message triage.Event) bool { return message.WaitsFor == "" && event.RetryLastFrees(message) }
+		if slices.ContainsFunc(event.Messages, blocksItsKey) {
 			suggest("If it needs a later message to run first, move it to the end of its key", "retry --last")
 		}
 	}
@@ -295,7 +296,7 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 		suggest("If the message must not run, cancel it", "cancel")
 	}
 	switch {
-	case event.IsCommitted() && event.Row.CompletedAt == nil:
+	case event.IsIncomplete():
 		suggest("Undo the event's writes, then delete its key, so that the next delivery processes it", "forget")
 	case !event.Has(triage.Discardable) || event.Holder != nil:
 	case event.IsCommitted():
@@ -305,19 +306,6 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 	}
 	printSuggestions(command, suggestions)
 }
-
-// heldMessage returns a message of the event that waits for an earlier one.
-func heldMessage(event triage.Record) (triage.Event, bool) {
-	for _, message := range event.Messages {
-		if message.WaitsFor != "" {
-			return message, true
-		}
-	}
-	return triage.Event{}, false
-}
-
-// blocksItsKey reports whether a message is the first of its ordering key, and others wait for it.
-func blocksItsKey(message triage.Event) bool { return message.WaitsFor == "" && message.HoldsBack > 0 }
 
 const stalledAdvice = "Workers are not keeping up, or none is running. Check that a process calls Inbox.Run with a handler for the source."
 

@@ -61,6 +61,9 @@ func (r Record) Exists() bool { return r.State() != "" }
 // IsCommitted reports whether the event has a key.
 func (r Record) IsCommitted() bool { return r.Row != nil }
 
+// IsIncomplete reports whether other code has committed the event's key before the event was processed.
+func (r Record) IsIncomplete() bool { return r.IsCommitted() && r.Row.CompletedAt == nil }
+
 // HasMismatch reports whether the event's failure is a mismatch. The event was then processed, even if its key is gone.
 func (r Record) HasMismatch() bool { return r.Failure != nil && r.Failure.IsMismatch() }
 

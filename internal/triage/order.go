@@ -40,7 +40,7 @@ func (t Triage) orderOf(ctx context.Context, message Event) (order Order, err er
 	if message.OrderingKey == "" {
 		return Order{}, nil
 	}
-	head, err := t.inbox.Head(ctx, t.pool, message.sequence(), 1)
+	head, err := t.inbox.Head(ctx, t.pool, message.Sequence(), 1)
 	if err != nil {
 		return Order{}, err
 	}
@@ -76,6 +76,16 @@ func (o Order) HeldBackText() string {
 
 // WaitsForKey returns the key of the event in WaitsFor.
 func (e Event) WaitsForKey() store.Key { return store.Key{Source: e.Key.Source, EventID: e.WaitsFor} }
+
+// HeldMessage returns a message of the event that waits for an earlier one.
+func (r Record) HeldMessage() (Event, bool) {
+	for _, message := range r.Messages {
+		if message.WaitsFor != "" {
+			return message, true
+		}
+	}
+	return Event{}, false
+}
 
 // SortByPosition sorts the messages of an ordering key by source, and then in the order in which they would run.
 func SortByPosition(messages []Event) {
@@ -115,6 +125,11 @@ func (r Record) CheckRetryLast() error {
 		return ErrNotFailed
 	}
 	return nil
+}
+
+// RetryLastFrees reports whether [Triage.RetryLast] would let the messages run that one of the event's messages holds back.
+func (r Record) RetryLastFrees(message Event) bool {
+	return message.Kind&Retryable != 0 && message.HoldsBack > 0 && r.CheckRetryLast() == nil
 }
 
 // RetryLast moves a failed event to the end of its sequence, and then calls [Triage.Retry]. The selection must have a Source
@@ -236,8 +251,8 @@ func (t Triage) forceSequences(ctx context.Context, messages []Event) error {
 func sequencesOf(messages []Event) []store.Sequence {
 	var sequences []store.Sequence
 	for _, message := range messages {
-		if message.orderingPosition != 0 && !slices.Contains(sequences, message.sequence()) {
-			sequences = append(sequences, message.sequence())
+		if message.orderingPosition != 0 && !slices.Contains(sequences, message.Sequence()) {
+			sequences = append(sequences, message.Sequence())
 		}
 	}
 	return sequences
@@ -247,13 +262,14 @@ func sequencesOf(messages []Event) []store.Sequence {
 func eventIDsIn(sequence store.Sequence, messages []Event) []string {
 	var ids []string
 	for _, message := range messages {
-		if message.orderingPosition != 0 && message.sequence() == sequence {
+		if message.orderingPosition != 0 && message.Sequence() == sequence {
 			ids = append(ids, message.Key.EventID)
 		}
 	}
 	return ids
 }
 
-func (e Event) sequence() store.Sequence {
+// Sequence identifies the messages that have the same source and ordering key.
+func (e Event) Sequence() store.Sequence {
 	return store.Sequence{Source: e.Key.Source, OrderingKey: e.OrderingKey}
 }

@@ -35,9 +35,6 @@ func eventURL(key store.Key) string {
 // HasSeveralRecords reports whether a command of the CLI would affect more than the section that suggests it.
 func (e *event) HasSeveralRecords() bool { return len(e.Unresolved()) > 1 }
 
-// IsComplete reports whether the event has a completed key.
-func (e *event) IsComplete() bool { return e.Row != nil && e.Row.CompletedAt != nil }
-
 func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 	record, err := p.triage.Load(ctx, key)
 	if err != nil {
@@ -48,7 +45,7 @@ func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 		e.FailureTarget = p.newTarget(newFilter(failuresView, key))
 	}
 	if row := record.Row; row != nil {
-		e.Status, e.Tone = describeStatus(e.IsComplete(), row.Status)
+		e.Status, e.Tone = describeStatus(!record.IsIncomplete(), row.Status)
 		_ = json.Unmarshal(row.Header, &e.Header) // Other code may have written anything to the column.
 		e.Body = newBody(row.Body)
 	}

@@ -56,9 +56,9 @@ func (p *page) recordRows(record triage.Record) []row {
 	switch {
 	case record.Holder != nil:
 		rows = append(rows, row{Key: record.Key, State: "in flight", Tone: toneInFlight})
-	case record.Row != nil && record.Row.CompletedAt == nil:
+	case record.IsIncomplete():
 		rows = append(rows, row{Key: record.Key, At: record.Row.ClaimedAt, State: "incomplete", Tone: toneBad})
-	case record.Row != nil:
+	case record.IsCommitted():
 		status, tone := describeStatus(true, record.Row.Status)
 		rows = append(rows, row{Key: record.Key, At: record.Row.ClaimedAt, State: "processed", Tone: tone, Summary: status})
 	}

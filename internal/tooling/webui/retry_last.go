@@ -16,8 +16,7 @@ var retryLastAction = &action{Name: "retry-last", Label: "Retry last", PastTense
 
 // offerRetryLast adds the action to a failed message that holds others back.
 func (p *page) offerRetryLast(record triage.Record, m message) {
-	blocksKey := m.Kind&retryLastAction.changes != 0 && m.HoldsBack > 0
-	if !blocksKey || record.CheckRetryLast() != nil {
+	if !record.RetryLastFrees(m.Event) {
 		return
 	}
 	if p.Actions.Enabled {
