@@ -81,12 +81,7 @@ func hasOrderingKey(event triage.Event) bool { return event.OrderingKey != "" }
 
 // sharedKeyNote warns that the matches of --ordering-key are in several sources, where it may mean different entities.
 func sharedKeyNote(key string, matches triage.Summary) string {
-	var sources []string
-	for _, group := range matches.Groups {
-		sources = append(sources, group.Sources...)
-	}
-	slices.Sort(sources)
-	sources = slices.Compact(sources)
+	sources := matches.Sources()
 	if key == "" || len(sources) < 2 {
 		return ""
 	}

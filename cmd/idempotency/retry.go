@@ -214,7 +214,7 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 		return done, err
 	}
 	r.printResultf(command, "Retried %s.", describeCounts(done))
-	printNotes(command, changedMeanwhileNote(matched, done.Total()+done.Expired))
+	printNotes(command, changedMeanwhileNote(matched, done.Reached()))
 	if done.Total() > 0 {
 		const workersNote = `The application's workers process the messages. To follow their progress, run "idempotency stats".`
 		printNotes(command, workersNote, r.spreadNote(done.Total()))
@@ -232,7 +232,7 @@ func (r *retryCommand) retry(command *cobra.Command, plan retryPlan) (triage.Cou
 		Force: r.force,
 		Rate:  r.rate,
 		Progress: func(done triage.Counts) {
-			progress.showPart("Retrying", done.Total()+done.Expired, plan.messages.Total())
+			progress.showPart("Retrying", done.Reached(), plan.messages.Total())
 		},
 	})
 	if err != nil {

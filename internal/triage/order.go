@@ -148,9 +148,7 @@ func (t Triage) RetryLast(ctx context.Context, selection Selection, options Retr
 	if slices.ContainsFunc(messages, selection.diedAfterCount) { // Another operator may have cancelled it.
 		return Counts{}, nil
 	}
-	isSkipped := func(message Event) bool {
-		return message.Expired && (!options.Force || selection.expiredAfterCount(message))
-	}
+	isSkipped := func(message Event) bool { return options.skipsAsExpired(selection, message) }
 	found := SummaryOf(messages)
 	if slices.ContainsFunc(messages, isSkipped) {
 		return Counts{Expired: found.Expired}, nil
@@ -167,7 +165,7 @@ func (t Triage) RetryLast(ctx context.Context, selection Selection, options Retr
 	// A later failure does not exclude the event, because it keeps failing until it is moved.
 	done, err := t.Retry(ctx, Selection{Kinds: Retryable, Source: selection.Source, EventID: selection.EventID}, options)
 	if err == nil {
-		done.Due = max(found.Total()-done.Total()-done.Expired, 0)
+		done.Due = max(found.Total()-done.Reached(), 0)
 	}
 	return done, err
 }

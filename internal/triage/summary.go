@@ -33,6 +33,9 @@ type Counts struct {
 // Total returns the sum of the kinds.
 func (c Counts) Total() int64 { return c.Failures + c.Dead + c.Pending() }
 
+// Reached returns, for the result of an action, how many events it has changed or has skipped as expired.
+func (c Counts) Reached() int64 { return c.Total() + c.Expired }
+
 // Pending returns the number of pending messages.
 func (c Counts) Pending() int64 { return c.Waiting + c.Due + c.Running + c.Held }
 
@@ -89,6 +92,16 @@ type Summary struct {
 
 // Matched returns the number of events that the selection has matched, including those that a retry omits.
 func (s Summary) Matched() int64 { return s.Total() + s.Redelivered }
+
+// Sources returns the sources of the groups, sorted.
+func (s Summary) Sources() []string {
+	var sources []string
+	for _, group := range s.Groups {
+		sources = append(sources, group.Sources...)
+	}
+	slices.Sort(sources)
+	return slices.Compact(sources)
+}
 
 const maxRunningKeys = 100
 

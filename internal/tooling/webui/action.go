@@ -38,6 +38,9 @@ var (
 	cancelAction  = &action{Name: "cancel", Label: "Cancel", PastTense: "Cancelled", subcommand: "cancel", changes: triage.Cancellable}
 	discardAction = &action{Name: "discard", Label: "Discard", PastTense: "Discarded", Deletes: true, subcommand: "discard", changes: triage.DeadLetters}
 	dismissAction = &action{Name: "dismiss", Label: "Dismiss", PastTense: "Dismissed", Deletes: true, subcommand: "discard", changes: triage.Failures}
+
+	// bulkActions apply to any selection of their kinds. Pages offer them in this order.
+	bulkActions = []*action{retryAction, cancelAction, discardAction, dismissAction}
 )
 
 // actionNamed returns nil for an unknown name.
@@ -194,7 +197,7 @@ func (h handler) checkAndChange(ctx context.Context, request actionRequest) (act
 	default:
 		done, err = t.Discard(ctx, request.Selection, nil)
 	}
-	return actionResult{Changed: done.Total(), Skipped: done.Expired, Missed: request.shown - done.Total() - done.Expired}, err
+	return actionResult{Changed: done.Total(), Skipped: done.Expired, Missed: request.shown - done.Reached()}, err
 }
 
 // notStarted explains an error that has occurred before the first change. The cause remains in the chain, for the log.

@@ -16,37 +16,14 @@ import (
 
 // confirmation holds the data of the page that precedes an action.
 type confirmation struct {
+	triage.Summary
+
 	Action *action
 
-	// Count is the number of selected events, and Expired the number of those whose keys may have expired.
-	Count   int64
-	Expired int64
-
-	// Cancelled is the number of cancelled messages that a retry would release, and Omitted the number that it leaves out.
-	Cancelled int64
-	Omitted   int64
-
-	// Running is the number of messages that a cancellation cannot stop.
-	Running int64
-
-	// Unordered is the number of messages that a retry would run without order, because their ordering keys were not stored.
-	Unordered int64
-
-	// Redelivered is the number of dead letters that a retry omits, because their events were redelivered with ordering keys.
-	Redelivered int64
-
-	// HasOrderingKeys reports that the action also affects the messages that the selected ones hold back.
-	HasOrderingKeys bool
-
-	// Sources has the sources of the events, sorted.
-	Sources []string
-
+	// Groups replaces those of the summary. It is empty if errors are hidden.
 	Groups groupList
 
-	// Duration is how long the workers need at least for a retry.
-	Duration time.Duration
-
-	// CountAllURL is set instead of Token if the selection is too large to count quickly. Count is then a lower bound.
+	// CountAllURL is set instead of Token if the selection is too large to count quickly. The total is then a lower bound.
 	CountAllURL string
 
 	// Token is the encoded order. It is empty if the action would change nothing.
@@ -100,22 +77,12 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 		return err
 	}
 
-	c := &confirmation{Action: requested, Count: summary.Total(), HasOrderingKeys: summary.Ordered > 0, Groups: p.newGroupList(summary)}
-	c.Sources = sourcesOf(summary)
-	c.Running = summary.Running
-	if requested.Retries() {
-		c.Expired = summary.Expired
-		c.Cancelled = summary.Cancelled
-		c.Omitted = summary.Omitted
-		c.Unordered = summary.Unordered
-		c.Redelivered = summary.Redelivered
-		c.Duration = triage.Spread(c.Count, triage.DefaultRate).Round(time.Second)
-	}
+	c := &confirmation{Summary: summary, Action: requested, Groups: p.newGroupList(summary)}
 	switch {
 	case summary.Partial:
 		query.Set("count", "all")
 		c.CountAllURL = "?" + query.Encode()
-	case c.Count > c.Running:
+	case summary.Total() > summary.Running:
 		c.FormID = rand.Text()
 		c.Token = order{
 			Action:    requested.Name,
@@ -127,15 +94,6 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	}
 	p.Confirmation = c
 	return nil
-}
-
-func sourcesOf(summary triage.Summary) []string {
-	var sources []string
-	for _, group := range summary.Groups {
-		sources = append(sources, group.Sources...)
-	}
-	slices.Sort(sources)
-	return slices.Compact(sources)
 }
 
 // Subject describes the selected events, such as "3 dead letters".
@@ -150,14 +108,19 @@ func (p *page) Subject(count int64) string {
 func (p *page) Proposal() string {
 	c := p.Confirmation
 	if c.Action == retryLastAction {
-		return "Retry " + plural(c.Count, "message") + " last"
+		return "Retry " + plural(c.Total(), "message") + " last"
 	}
-	return c.Action.Label + " " + p.Subject(c.Count)
+	return c.Action.Label + " " + p.Subject(c.Total())
+}
+
+// Duration returns how long the workers need at least for a retry.
+func (c *confirmation) Duration() time.Duration {
+	return triage.Spread(c.Total(), triage.DefaultRate).Round(time.Second)
 }
 
 // NeedsForce reports whether the action would change nothing without force.
 func (c *confirmation) NeedsForce() bool {
-	return c.Expired == c.Count || c.Expired > 0 && c.Action == retryLastAction
+	return c.Expired == c.Total() || c.Expired > 0 && c.Action == retryLastAction
 }
 
 // order is a confirmed action. The form sends it as one field with a checksum, so that a lost or damaged part cannot

@@ -27,14 +27,12 @@ type view struct {
 
 	// kind is what the view lists.
 	kind triage.Kinds
-
-	actions []*action
 }
 
 var (
-	failuresView = &view{Parameter: "failed", Title: "Failures", Noun: "unresolved failure", kind: triage.Failures, actions: []*action{dismissAction}}
-	deadView     = &view{Parameter: "dead", Title: "Dead letters", Noun: "dead letter", kind: triage.DeadLetters, actions: []*action{retryAction, discardAction}}
-	pendingView  = &view{Parameter: "pending", Title: "Pending", Noun: "pending message", kind: triage.AllPending, actions: []*action{retryAction, cancelAction}}
+	failuresView = &view{Parameter: "failed", Title: "Failures", Noun: "unresolved failure", kind: triage.Failures}
+	deadView     = &view{Parameter: "dead", Title: "Dead letters", Noun: "dead letter", kind: triage.DeadLetters}
+	pendingView  = &view{Parameter: "pending", Title: "Pending", Noun: "pending message", kind: triage.AllPending}
 
 	views = []*view{failuresView, deadView, pendingView}
 )
@@ -82,9 +80,9 @@ func (f filter) selection() triage.Selection {
 	return f.ByReceipt()
 }
 
-// actions returns those of the view that can change the filter's kinds of events.
+// actions returns those that can change the filter's kinds of events.
 func (f filter) actions() []*action {
-	return slices.DeleteFunc(slices.Clone(f.View.actions), func(a *action) bool { return a.changes&f.Kinds == 0 })
+	return slices.DeleteFunc(slices.Clone(bulkActions), func(a *action) bool { return a.changes&f.Kinds == 0 })
 }
 
 // filterParameters are the query parameters of a filter, other than its view.
