@@ -52,15 +52,10 @@ func (l *listCommand) listDead(command *cobra.Command, filter store.Filter) erro
 
 // selection converts the command's arguments for package triage.
 func (l *listCommand) selection(kinds triage.Kinds, filter store.Filter) triage.Selection {
-	return triage.Selection{
-		Kinds:         kinds,
-		Source:        filter.Source,
-		IDContains:    filter.EventID,
-		OrderingKey:   l.orderingKey,
-		Since:         l.since.start,
-		Until:         l.until.end,
-		ErrorContains: l.errorText,
-	}
+	selection := l.toSelection()
+	selection.Kinds = kinds
+	selection.IDContains = filter.EventID
+	return selection
 }
 
 // printFailed prints the events of the given kinds, their count per reason, and notes on what is not listed.
@@ -231,9 +226,9 @@ func (l *listCommand) listPending(command *cobra.Command, filter store.Filter) e
 	if err := l.requireReadableInbox(ctx); err != nil {
 		return err
 	}
-	page, err := l.triage.ListPending(ctx, l.selection(triage.AllPending, filter).ByReceipt(), filter.Limit)
+	page, err := l.triage.ListPending(ctx, l.selection(triage.AllPending, filter), filter.Limit)
 	if err == nil && len(page.Events) == 0 && trimFilter(&filter) {
-		page, err = l.triage.ListPending(ctx, l.selection(triage.AllPending, filter).ByReceipt(), filter.Limit)
+		page, err = l.triage.ListPending(ctx, l.selection(triage.AllPending, filter), filter.Limit)
 	}
 	if err != nil {
 		return err
@@ -264,7 +259,7 @@ func (l *listCommand) listOrderingKey(command *cobra.Command, filter store.Filte
 
 // searchOrderingKey reads the pending messages first. In the other order, it would miss one that becomes a dead letter meanwhile.
 func (l *listCommand) searchOrderingKey(ctx context.Context, filter store.Filter) (triage.Page, error) {
-	page, err := l.triage.ListPending(ctx, l.selection(triage.AllPending, filter).ByReceipt(), filter.Limit)
+	page, err := l.triage.ListPending(ctx, l.selection(triage.AllPending, filter), filter.Limit)
 	if err != nil {
 		return triage.Page{}, err
 	}
@@ -344,7 +339,7 @@ func (l *listCommand) unprocessedNotes(ctx context.Context, filter store.Filter)
 	if tables.Inbox != nil {
 		return notes
 	}
-	if pending, _ := l.triage.ListPending(ctx, selection.ByReceipt(), 1); len(pending.Events) > 0 {
+	if pending, _ := l.triage.ListPending(ctx, selection, 1); len(pending.Events) > 0 {
 		notes = append(notes, "Pending messages also match this search. Add --pending to list them.")
 	}
 	return notes

@@ -30,19 +30,37 @@ const (
 	receipt     eventTime = "receipt time"
 )
 
-// selector is what retry, cancel and discard share: the arguments that select events, and the count that precedes a change.
-type selector struct {
-	application
-
-	clock eventTime
-
+// criteria holds the flags by which list, retry, cancel and discard select events.
+type criteria struct {
 	source      string
 	orderingKey string
 	since       period
 	until       period
 	errorText   string
-	all         bool
+}
 
+// toSelection returns a selection without Kinds.
+func (c criteria) toSelection() triage.Selection {
+	return triage.Selection{Source: c.source, OrderingKey: c.orderingKey, Since: c.since.start, Until: c.until.end, ErrorContains: c.errorText}
+}
+
+func (c criteria) hasPeriod() bool { return !c.since.start.IsZero() || !c.until.end.IsZero() }
+
+func (c criteria) checkPeriod() error {
+	if c.toSelection().HasEmptyPeriod() {
+		return fmt.Errorf("--until (%s) must be later than --since (%s)", formatTime(c.until.start.UTC()), formatTime(c.since.start.UTC()))
+	}
+	return nil
+}
+
+// selector is what retry, cancel and discard share: the arguments that select events, and the count that precedes a change.
+type selector struct {
+	application
+	criteria
+
+	clock eventTime
+
+	all    bool
 	dryRun bool
 	yes    bool
 
@@ -73,9 +91,7 @@ func (s *selector) addSelectionFlags(command *cobra.Command) {
 
 // checkSelection requires either an event or a selection.
 func (s *selector) checkSelection(command *cobra.Command, args []string) error {
-	hasSince := !s.since.start.IsZero()
-	hasUntil := !s.until.end.IsZero()
-	hasFilter := s.orderingKey != "" || s.errorText != "" || hasSince || hasUntil
+	hasFilter := s.orderingKey != "" || s.errorText != "" || s.hasPeriod()
 	hasSelection := s.all || s.source != "" || hasFilter
 	isUnattended := s.yes && !s.dryRun
 	switch {
@@ -92,10 +108,8 @@ func (s *selector) checkSelection(command *cobra.Command, args []string) error {
 	case isUnattended && !s.all && !hasFilter: // This is what remains of "--source shop $UNSET --yes".
 		return fmt.Errorf("nothing was changed, because there is no event ID: to %s every event of the source %q without confirmation, add --all",
 			command.Name(), s.source)
-	case hasSince && hasUntil && !s.until.end.After(s.since.start):
-		return fmt.Errorf("--until (%s) must be later than --since (%s)", formatTime(s.until.start.UTC()), formatTime(s.since.start.UTC()))
 	}
-	return nil
+	return s.checkPeriod()
 }
 
 // target is what a command line has selected.
@@ -124,8 +138,7 @@ func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (
 		return target{}, err
 	}
 	if len(args) == 0 {
-		selection := triage.Selection{Source: s.source, OrderingKey: s.orderingKey, Since: s.since.start, Until: s.until.end, ErrorContains: s.errorText}
-		return target{selection: selection, tables: tables}, nil
+		return target{selection: s.toSelection(), tables: tables}, nil
 	}
 
 	typed, _ := keyOfArgs(command, s.source, args) // checkSelection has reported any error.
@@ -227,46 +240,45 @@ func (s *selector) emptySelection(ctx context.Context, wanted string) error {
 		return fmt.Errorf("nothing was changed, because --since (%s) is in the future. Times without a zone are in UTC",
 			formatTime(s.since.start.UTC()))
 	}
-	criteria := s.describeCriteria()
-	if criteria == "" {
+	described := s.describeCriteria()
+	if described == "" {
 		return fmt.Errorf("nothing was changed, because there are no %s", wanted)
 	}
 	lists := `"idempotency list --failed" or "idempotency list --pending"`
 	if s.orderingKey != "" {
 		lists = `"idempotency list" with the same --ordering-key`
 	}
-	return fmt.Errorf("nothing was changed, because there are no %s %s. To see what there is, run %s", wanted, criteria, lists)
+	return fmt.Errorf("nothing was changed, because there are no %s %s. To see what there is, run %s", wanted, described, lists)
 }
 
 // describeCriteria returns the flags as a phrase that follows a noun, or "" if they select everything.
 func (s *selector) describeCriteria() string {
-	var criteria []string
+	var phrases []string
 	if s.source != "" {
-		criteria = append(criteria, fmt.Sprintf("the source %q", s.source))
+		phrases = append(phrases, fmt.Sprintf("the source %q", s.source))
 	}
 	if s.orderingKey != "" {
-		criteria = append(criteria, fmt.Sprintf("the ordering key %q", s.orderingKey))
+		phrases = append(phrases, fmt.Sprintf("the ordering key %q", s.orderingKey))
 	}
 	if s.errorText != "" {
-		criteria = append(criteria, fmt.Sprintf("an error that contains %q", s.errorText))
+		phrases = append(phrases, fmt.Sprintf("an error that contains %q", s.errorText))
 	}
 	if !s.since.start.IsZero() {
-		criteria = append(criteria, "a "+string(s.clock)+" since "+formatTime(s.since.start.UTC()))
+		phrases = append(phrases, "a "+string(s.clock)+" since "+formatTime(s.since.start.UTC()))
 	}
 	if !s.until.end.IsZero() {
-		criteria = append(criteria, "a "+string(s.clock)+" before "+formatTime(s.until.end.UTC()))
+		phrases = append(phrases, "a "+string(s.clock)+" before "+formatTime(s.until.end.UTC()))
 	}
-	if len(criteria) == 0 {
+	if len(phrases) == 0 {
 		return ""
 	}
-	return "with " + strings.Join(criteria, " and ")
+	return "with " + strings.Join(phrases, " and ")
 }
 
 // selectionNote shows how a period or an ordering key was understood. It returns "" if the selection has neither.
 func (s *selector) selectionNote() string {
-	hasPeriod := !s.since.start.IsZero() || !s.until.end.IsZero()
 	switch {
-	case hasPeriod:
+	case s.hasPeriod():
 		return "Selected: events " + s.describeCriteria() + " (UTC)."
 	case s.orderingKey != "":
 		return "Selected: events " + s.describeCriteria() + "."

@@ -17,8 +17,9 @@ const failingTimeout = 6 * time.Second
 // are in the order of their next attempts, except that the held ones come last. With an ordering key, it returns the first
 // MaxScanned of that key instead, in its order.
 //
-// It reads more only if wanted is higher. It ignores selection.Kinds, and the page has no Next.
+// It reads more only if wanted is higher. It ignores selection.Kinds, and applies Since and Until to the receipt. The page has no Next.
 func (t Triage) ListPending(ctx context.Context, selection Selection, wanted int) (Page, error) {
+	selection = selection.ByReceipt()
 	selection.Kinds = AllPending
 	read := t.firstPending
 	if selection.isByOrderingKey() {

@@ -75,7 +75,7 @@ func (p *page) withoutExact(rows []row) []row {
 // exactFirst moves the events whose whole ID is the text of the filter to the top of a list's first page. list is the query
 // that has found the events.
 func (p *page) exactFirst(events []triage.Event, list func(triage.Selection) (triage.Page, error)) ([]triage.Event, error) {
-	selection := p.Filter.selection()
+	selection := p.Filter.Selection
 	if selection.IDContains == "" {
 		return events, nil
 	}

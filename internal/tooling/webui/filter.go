@@ -72,7 +72,7 @@ func newFilter(v *view, key store.Key) filter {
 	return filter{View: v, Selection: triage.Selection{Kinds: v.kind, Source: key.Source, EventID: key.EventID}}
 }
 
-// selection returns the selection for a query of the filter's events.
+// selection returns the selection for an action on the filter's events.
 func (f filter) selection() triage.Selection {
 	if f.View.HasFailureTimes() {
 		return f.Selection
@@ -139,7 +139,7 @@ func parseFilter(v *view, query url.Values) (filter, error) {
 	if f.Until, err = parseTime(query, "until"); err != nil {
 		return f, err
 	}
-	if !f.Until.IsZero() && !f.Since.Before(f.Until) {
+	if f.HasEmptyPeriod() {
 		return f, badRequest("The start of the period must be before its end.")
 	}
 	return f, nil
@@ -163,15 +163,12 @@ func parseTime(query url.Values, name string) (time.Time, error) {
 	}
 	for _, layout := range []string{minuteLayout, secondLayout, time.DateOnly, time.RFC3339} {
 		at, err := time.Parse(layout, text)
-		if err == nil && at.Nanosecond() == 0 && isStorable(at) {
+		if err == nil && at.Nanosecond() == 0 && triage.IsStorable(at) {
 			return at.UTC(), nil
 		}
 	}
 	return time.Time{}, invalidParameter(name, "must be a time such as 2026-12-24T10:00, in whole seconds and not before 1970")
 }
-
-// isStorable reports whether every database can compare a time with its own.
-func isStorable(at time.Time) bool { return at.Year() >= 1970 && at.Year() <= 9000 }
 
 func formatTimeInput(at time.Time) string {
 	switch {

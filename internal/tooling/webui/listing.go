@@ -166,7 +166,7 @@ func (p *page) listPending(ctx context.Context, query url.Values) (*listing, err
 	list := func(selection triage.Selection) (triage.Page, error) {
 		return p.triage.ListPending(ctx, selection, pageSize)
 	}
-	found, err := list(p.Filter.selection())
+	found, err := list(p.Filter.Selection)
 	if err != nil {
 		return nil, err
 	}

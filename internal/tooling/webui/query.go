@@ -7,6 +7,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // parameter returns a query parameter that the database accepts. Removing the other bytes would name another event.
@@ -26,7 +27,7 @@ func searchURL(id string) string { return "?" + url.Values{"id": {sanitize.Name(
 // parseCursor returns the position that a URL specifies. Without a valid time, it returns the first page.
 func parseCursor(query url.Values) store.Cursor {
 	before, err := time.Parse(time.RFC3339Nano, query.Get("before"))
-	if err != nil || !isStorable(before) {
+	if err != nil || !triage.IsStorable(before) {
 		return store.Cursor{}
 	}
 	key := store.Key{Source: parameter(query, "before_source"), EventID: parameter(query, "before_id")}
