@@ -132,10 +132,9 @@ func (s *serveCommand) describeTable(db *gorm.DB) (string, error) {
 // uiConfig shows errors by default only on the loopback interface, so that a shared UI reveals no part of a payload.
 func (s *serveCommand) uiConfig(address net.Addr) webui.Config {
 	return webui.Config{
-		RetentionUnknown: s.config.Retention == unknownRetention,
-		Actions:          webui.Feature{Enabled: s.allowActions, Setting: "idempotency serve --allow-actions"},
-		Payloads:         webui.Feature{Enabled: s.showPayloads, Setting: "idempotency serve --show-payloads"},
-		Errors:           webui.Feature{Enabled: s.showPayloads || isLoopback(address), Setting: "idempotency serve --show-payloads"},
+		Actions:  webui.Feature{Enabled: s.allowActions, Setting: "idempotency serve --allow-actions"},
+		Payloads: webui.Feature{Enabled: s.showPayloads, Setting: "idempotency serve --show-payloads"},
+		Errors:   webui.Feature{Enabled: s.showPayloads || isLoopback(address), Setting: "idempotency serve --show-payloads"},
 	}
 }
 

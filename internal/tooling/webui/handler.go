@@ -22,9 +22,6 @@ type Config struct {
 	// Database names the database on every page, unless it is empty. It must not contain credentials.
 	Database string
 
-	// RetentionUnknown is set if the plugin's retention may differ from the application's.
-	RetentionUnknown bool
-
 	// Actions allows retrying, cancelling and discarding.
 	Actions Feature
 

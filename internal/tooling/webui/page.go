@@ -239,9 +239,6 @@ func (p *page) loadOverview(ctx context.Context) error {
 		logline.Warnf(ctx, p.db.Logger, "idempotency web UI: health check: %v", err)
 		return nil
 	}
-	if p.RetentionUnknown {
-		p.Report.IgnoreRetention()
-	}
 	p.Backlog = &backlog{p.Report.Backlog}
 	return nil
 }
