@@ -3,6 +3,7 @@ package triage
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -87,7 +88,7 @@ func (t Triage) Load(ctx context.Context, key store.Key) (Record, error) {
 	if err != nil {
 		return Record{}, err
 	}
-	failures, err := failureEvents(t.Admin.FindFailures(ctx, key))
+	failures, err := t.FindFailures(ctx, key)
 	if err != nil {
 		return Record{}, err
 	}
@@ -183,8 +184,7 @@ type Event struct {
 	Order
 }
 
-// FailureEvent converts a failure.
-func FailureEvent(failure store.Failure) Event {
+func failureEvent(failure store.Failure) Event {
 	return Event{
 		Key:      failure.Key,
 		State:    Failed,
@@ -267,6 +267,20 @@ func (t Triage) FindMessages(ctx context.Context, key store.Key) ([]Event, error
 		return nil, err
 	}
 	return messageEvents(t.inbox.Find(ctx, t.pool, key, MaxMessagesOfEvent))
+}
+
+// FindFailures returns the unresolved failures that have exactly an event ID. An empty source matches any.
+func (t Triage) FindFailures(ctx context.Context, key store.Key) ([]Event, error) {
+	return failureEvents(t.Admin.FindFailures(ctx, key))
+}
+
+// SearchFailures returns the unresolved failures that match a search for keys. Without a readable table, it finds nothing.
+func (t Triage) SearchFailures(ctx context.Context, filter store.Filter) ([]Event, error) {
+	failures, err := t.Admin.ListFailures(ctx, filter)
+	if errors.Is(err, store.ErrFailuresInaccessible) {
+		return nil, nil
+	}
+	return failureEvents(failures, err)
 }
 
 // Payload is the content of a message. URL and ProviderID are set for a webhook.

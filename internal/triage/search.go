@@ -158,7 +158,7 @@ func (t Triage) failures(ctx context.Context, selection Selection, before Cursor
 	}
 	if selection.EventID != "" {
 		return inPages(Event{}, func(Event) ([]Event, error) {
-			found, err := failureEvents(t.Admin.FindFailures(ctx, store.Key{Source: selection.Source, EventID: selection.EventID}))
+			found, err := t.FindFailures(ctx, store.Key{Source: selection.Source, EventID: selection.EventID})
 			isExcluded := func(e Event) bool {
 				return !isBetween(e.FailedAt, selection.Since, selection.Until) || !before.IsZero() && !e.Cursor().isBefore(before)
 			}
@@ -282,7 +282,7 @@ func atMost(limit int64, sequence events) events {
 func failureEvents(failures []store.Failure, err error) ([]Event, error) {
 	converted := make([]Event, len(failures))
 	for i, failure := range failures {
-		converted[i] = FailureEvent(failure)
+		converted[i] = failureEvent(failure)
 	}
 	return converted, err
 }

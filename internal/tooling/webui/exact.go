@@ -33,18 +33,15 @@ func (p *page) sourcesOfID(ctx context.Context) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	failures, err := p.admin.FindFailures(ctx, store.Key{EventID: p.ID})
+	failures, err := p.triage.FindFailures(ctx, store.Key{EventID: p.ID})
 	if err != nil {
 		return nil, err
 	}
 	sources, err := p.admin.SourcesOf(ctx, p.ID, p.sources)
-	for _, m := range messages {
-		if m.Key.EventID == p.ID {
-			sources = append(sources, m.Key.Source)
+	for _, unresolved := range slices.Concat(messages, failures) {
+		if unresolved.Key.EventID == p.ID {
+			sources = append(sources, unresolved.Key.Source)
 		}
-	}
-	for _, failure := range failures {
-		sources = append(sources, failure.Key.Source)
 	}
 	slices.Sort(sources)
 	return slices.Compact(sources), err

@@ -2,7 +2,6 @@ package webui
 
 import (
 	"context"
-	"errors"
 	"slices"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -85,20 +84,13 @@ func (p *page) ContinueURL() string {
 	return urlBefore(p.searchQuery(), store.Cursor{Time: p.SearchedBackTo})
 }
 
-// listFailures lists the first failures, with a link to the rest. A missing failures table is not an error.
+// listFailures lists the first failures, with a link to the rest.
 func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
-	failures, err := p.admin.ListFailures(ctx, filter)
-	if errors.Is(err, store.ErrFailuresInaccessible) {
-		return nil
-	}
+	failures, err := p.triage.SearchFailures(ctx, filter)
 	if err != nil {
 		return err
 	}
-	var events []triage.Event
-	for _, failure := range failures {
-		events = append(events, triage.FailureEvent(failure))
-	}
-	p.Failures = newResults(p.withoutExact(p.eventRows(events)), p.previewSize())
+	p.Failures = newResults(p.withoutExact(p.eventRows(failures)), p.previewSize())
 	p.Failures.isLowerBound = len(failures) == queryLimit
 	if p.Failures.hasMore() {
 		p.AllFailuresURL = p.searchFilter(failuresView).URL()
