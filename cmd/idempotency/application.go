@@ -35,11 +35,9 @@ type application struct {
 	access connect.Access
 
 	// These are set once the command has connected.
-	database  string // It has no credentials, so a page can show it.
-	table     store.Table
-	admin     store.Admin
-	triage    triage.Triage
-	retention store.RetentionPolicy
+	database string // It has no credentials, so a page can show it.
+	table    store.Table
+	triage   triage.Triage
 }
 
 // addFlags adds --dsn and --table to a command and its subcommands.
@@ -125,7 +123,7 @@ func hasBOM(value string) bool {
 	return strings.HasPrefix(value, "\ufeff") || strings.HasPrefix(value, "\xff\xfe") || strings.HasPrefix(value, "\xfe\xff")
 }
 
-// openGORM returns a handle with the plugin registered, and sets a.admin, a.triage and a.retention.
+// openGORM returns a handle with the plugin registered, and sets a.triage.
 func (a *application) openGORM(dialector gorm.Dialector, stderr io.Writer) (*gorm.DB, error) {
 	db, err := gorm.Open(dialector, &gorm.Config{
 		Logger:               warningLogger{Interface: logger.Discard, out: stderr},
@@ -137,14 +135,8 @@ func (a *application) openGORM(dialector gorm.Dialector, stderr io.Writer) (*gor
 	if err := db.Use(idempotency.New(a.config)); err != nil {
 		return nil, err
 	}
-	target, err := triage.Of(db)
-	if err != nil {
-		return nil, err
-	}
-	a.admin = target.Admin
-	a.triage = target
-	a.retention = target.Retention
-	return db, nil
+	a.triage, err = triage.Of(db)
+	return db, err
 }
 
 // warningLogger is a GORM logger that prints only the library's warnings, one per line.

@@ -6,7 +6,6 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -217,5 +216,3 @@ func bodyAsJSON(body []byte) json.RawMessage {
 	}
 	return nil
 }
-
-func (d *description) print(out io.Writer) error { return printJSON(out, d) }

@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -50,7 +49,7 @@ different payload, the key of the first payload rejects every redelivery too.`,
 				return err
 			}
 			if a.json {
-				return a.describe(triage.Record{Key: event.Key, Row: event.Row}).print(command.OutOrStdout())
+				return printJSON(command.OutOrStdout(), a.describe(triage.Record{Key: event.Key, Row: event.Row}))
 			}
 			fmt.Fprintf(command.OutOrStdout(), "Deleted %s.\n", subject)
 			return nil
@@ -115,8 +114,7 @@ func (a *application) findKeyToForget(command *cobra.Command, db *gorm.DB, key s
 	if len(search.matches) == 0 {
 		return triage.Record{}, a.notFound(command, search)
 	}
-	isUncommitted := func(event triage.Record) bool { return event.Row == nil }
-	committed := slices.DeleteFunc(slices.Clone(search.matches), isUncommitted)
+	committed := search.committedMatches()
 	if len(committed) == 0 {
 		return triage.Record{}, fmt.Errorf("nothing was deleted: %w", requireCommitted(search.matches[0]))
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestListTellsLookAlikeIDsApart(t *testing.T) {
@@ -50,11 +51,11 @@ func TestContinuedSearchListsEachKeyOnce(t *testing.T) {
 	older := keyOf("refund-1042", 3)
 	byPrefix := keyOf("1042-a", 9)
 	timedOutAt := daysAgo(4)
-	a := &application{admin: &pagedAdmin{pages: []store.KeyPage{
+	a := &application{triage: triage.Triage{Admin: &pagedAdmin{pages: []store.KeyPage{
 		{Keys: []store.KeySummary{recent, byPrefix}, SearchedBackTo: daysAgo(2)},
 		{Keys: []store.KeySummary{older, byPrefix}, SearchedBackTo: timedOutAt},
 		{Keys: []store.KeySummary{byPrefix}, SearchedBackTo: timedOutAt},
-	}}}
+	}}}}
 	page, err := a.searchKeys(t.Context(), store.Filter{EventID: "1042", Since: daysAgo(30), Limit: 10})
 	var got []string
 	for _, key := range page.Keys {

@@ -329,7 +329,7 @@ func (l *listCommand) unprocessedNotes(ctx context.Context, filter store.Filter)
 		return nil
 	}
 	filter.Limit = 1
-	failures, _ := l.admin.ListFailures(ctx, filter)
+	failures, _ := l.triage.Admin.ListFailures(ctx, filter)
 	selection := l.selection(tables.Kinds()&triage.DeadLetters, filter)
 	dead, _ := l.triage.List(ctx, selection, triage.Cursor{}, 1)
 	var notes []string

@@ -88,7 +88,7 @@ func (a *application) setRetention(ctx context.Context, source string) (int64, e
 	var changed int64
 	params := store.RetentionParams{Source: source, Retention: a.config.Sources[source].Retention, Limit: batchSize}
 	for {
-		batch, err := a.admin.SetRetention(ctx, params)
+		batch, err := a.triage.Admin.SetRetention(ctx, params)
 		if err != nil {
 			return changed, fmt.Errorf("stopped after changing %s: %w", quantity(changed, "key"), err)
 		}

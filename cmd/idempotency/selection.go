@@ -130,7 +130,7 @@ func (s *selector) sequence() store.Sequence {
 
 // resolve converts the command line to a target.
 func (s *selector) resolve(command *cobra.Command, args []string, db *gorm.DB) (target, error) {
-	if _, err := s.admin.Sources(command.Context()); err != nil { // A wrong --table must not look like a missing inbox.
+	if _, err := s.triage.Admin.Sources(command.Context()); err != nil { // A wrong --table must not look like a missing inbox.
 		return target{}, err
 	}
 	tables, err := s.triage.Tables(command.Context())

@@ -198,13 +198,7 @@ func (s *showCommand) suggestCommitted(command *cobra.Command, db *gorm.DB, type
 		printNotes(command, "The search for other keys with this ID failed: "+err.Error())
 		return
 	}
-	var committed []triage.Record
-	for _, match := range search.matches {
-		if match.IsCommitted() {
-			committed = append(committed, match)
-		}
-	}
-	if len(committed) > 0 {
+	if committed := search.committedMatches(); len(committed) > 0 {
 		printNotes(command, "This ID was also processed under another key, which may be the same event:")
 		s.printCommands(command, "show", committed)
 	}
@@ -282,7 +276,7 @@ func (s *showCommand) printEvent(command *cobra.Command, event triage.Record, d 
 		if hiddenMessages == "" && d.Messages == nil {
 			d.Messages = []inboxMessage{}
 		}
-		return d.print(command.OutOrStdout())
+		return printJSON(command.OutOrStdout(), d)
 	}
 	if err := printDetails(command.OutOrStdout(), s.columns, event, d); err != nil {
 		return err

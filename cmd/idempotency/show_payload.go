@@ -53,7 +53,7 @@ func (s *showCommand) showPayloads(command *cobra.Command, event triage.Record) 
 	}
 	switch {
 	case s.json:
-		return d.print(out)
+		return printJSON(out, d)
 	case printsExactBytes:
 		_, err := out.Write(d.Messages[0].Payload.Raw)
 		return err

@@ -50,7 +50,7 @@ func (a *application) unknownSourceProblem(ctx context.Context, source string) (
 
 // knownSources returns the sources of the keys, the failures and the messages, sorted.
 func (a *application) knownSources(ctx context.Context) ([]string, error) {
-	sources, err := a.admin.Sources(ctx)
+	sources, err := a.triage.Admin.Sources(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -70,7 +70,7 @@ func (a *application) sourceLimitNote(ctx context.Context, source string) (strin
 	if source != "" {
 		return "", nil
 	}
-	sources, err := a.admin.Sources(ctx)
+	sources, err := a.triage.Admin.Sources(ctx)
 	if err != nil || len(sources) < store.MaxSources {
 		return "", err
 	}

@@ -18,10 +18,6 @@ const (
 	maxConfirmedGroups = 5
 )
 
-func largestGroups(summary triage.Summary, limit int) []triage.Group {
-	return summary.Groups[:min(len(summary.Groups), limit)]
-}
-
 // printGroups prints the count and the label of each of the largest groups, and one count for the others.
 func printGroups(out io.Writer, columns int, summary triage.Summary, limit int, label func(triage.Group) string) {
 	countWidth := len(humanize.Comma(summary.Total())) + columnGap
@@ -29,7 +25,7 @@ func printGroups(out io.Writer, columns int, summary triage.Summary, limit int, 
 		fmt.Fprintf(out, "%*s  %s\n", countWidth, humanize.Comma(count), wrapIndented(text, countWidth+columnGap, columns))
 	}
 	others := summary.Total()
-	for _, group := range largestGroups(summary, limit) {
+	for _, group := range summary.Groups[:min(len(summary.Groups), limit)] {
 		printLine(group.Count, label(group))
 		others -= group.Count
 	}

@@ -23,7 +23,7 @@ func (a *application) withTableHint(command *cobra.Command, err error) error {
 	const timeout = 5 * time.Second // The table may be locked.
 	ctx, cancel := context.WithTimeout(command.Context(), timeout)
 	defer cancel()
-	if _, keysErr := a.admin.Sources(ctx); !errors.Is(keysErr, store.ErrSchema) {
+	if _, keysErr := a.triage.Admin.Sources(ctx); !errors.Is(keysErr, store.ErrSchema) {
 		return err
 	}
 	return fmt.Errorf("%w. If the application sets Config.Table, pass that name as --table or %s instead", err, tableEnv)
@@ -45,7 +45,7 @@ func (a *application) requireReadableInbox(ctx context.Context) error {
 	if !tables.LacksInbox() {
 		return cmp.Or(err, tables.Inbox)
 	}
-	if _, err := a.admin.Sources(ctx); err != nil { // The DSN or --table may be wrong.
+	if _, err := a.triage.Admin.Sources(ctx); err != nil { // The DSN or --table may be wrong.
 		return err
 	}
 	const format = "there are no pending messages or dead letters, because the inbox table %s does not exist. " +

@@ -37,7 +37,7 @@ func (p *page) sourcesOfID(ctx context.Context) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	sources, err := p.admin.SourcesOf(ctx, p.ID, p.sources)
+	sources, err := p.triage.Admin.SourcesOf(ctx, p.ID, p.sources)
 	for _, unresolved := range slices.Concat(messages, failures) {
 		if unresolved.Key.EventID == p.ID {
 			sources = append(sources, unresolved.Key.Source)

@@ -20,7 +20,6 @@ type page struct {
 	Config
 
 	db     *gorm.DB
-	admin  store.Admin
 	triage triage.Triage
 
 	// tables is nil until the tables have been checked.
@@ -140,13 +139,11 @@ func (p *page) loadForm(ctx context.Context, query url.Values) error {
 	if err != nil {
 		return err
 	}
-	target, err := triage.Of(p.db)
+	p.triage, err = triage.Of(p.db)
 	if err != nil {
 		return err
 	}
-	p.admin = target.Admin
-	p.triage = target
-	p.HidesInFlight = !p.admin.DetectsHolders()
+	p.HidesInFlight = !p.triage.Admin.DetectsHolders()
 	p.Table = config.Table
 	p.ID = searchText(query, "id")
 	p.Source = parameter(query, "source")
@@ -212,7 +209,7 @@ func (p *page) isOverview() bool { return p.ID == "" && p.Source == "" && !p.IsO
 
 // loadOverview loads the charts and the health report, which has the backlog. The page is still useful without the report.
 func (p *page) loadOverview(ctx context.Context) error {
-	counts, err := p.admin.CountByHour(ctx)
+	counts, err := p.triage.Admin.CountByHour(ctx)
 	if err != nil { // A large burst can make the query time out, just when the findings are needed.
 		counts = store.HourlyCounts{}
 		p.ChartProblem = "The processed events could not be counted. See the server log for details."

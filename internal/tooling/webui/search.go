@@ -67,7 +67,7 @@ func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
 func (p *page) queryKeys(ctx context.Context, filter store.Filter) (shown, rest store.KeyPage, err error) {
 	first := filter
 	first.Limit = pageSize
-	shown, err = p.admin.ListKeys(ctx, first)
+	shown, err = p.triage.Admin.ListKeys(ctx, first)
 	if err != nil || len(shown.Keys) < pageSize {
 		return shown, store.KeyPage{}, err
 	}
@@ -75,7 +75,7 @@ func (p *page) queryKeys(ctx context.Context, filter store.Filter) (shown, rest 
 	filter.Before = cursorAfter(shown.Keys)
 	filter.Limit -= pageSize
 	filter.OmitBodies = true
-	rest, err = p.admin.ListKeys(ctx, filter)
+	rest, err = p.triage.Admin.ListKeys(ctx, filter)
 	return shown, rest, err
 }
 

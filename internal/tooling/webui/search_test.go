@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // partialSearch is an Admin that returns a fixed page of keys.
@@ -25,8 +26,8 @@ func TestPartialSearchHasNoExactTotal(t *testing.T) {
 	keys := make([]store.KeySummary, 3)
 	stoppedAt := time.Date(2026, time.January, 2, 3, 4, 5, 0, time.UTC)
 	for note, p := range map[string]*page{
-		"The search stopped at": {admin: partialSearch{found: store.KeyPage{Keys: keys, SearchedBackTo: stoppedAt}}},
-		"too many sources":      {admin: partialSearch{found: store.KeyPage{Keys: keys}}, sourcesTruncated: true},
+		"The search stopped at": {triage: triage.Triage{Admin: partialSearch{found: store.KeyPage{Keys: keys, SearchedBackTo: stoppedAt}}}},
+		"too many sources":      {triage: triage.Triage{Admin: partialSearch{found: store.KeyPage{Keys: keys}}}, sourcesTruncated: true},
 	} {
 		if err := p.listKeys(t.Context(), store.Filter{EventID: "evt"}); err != nil {
 			t.Fatal(err)

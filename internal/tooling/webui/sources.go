@@ -37,7 +37,7 @@ type sourceLink struct {
 
 // loadSources collects the sources that are configured, or have keys, failures or messages.
 func (p *page) loadSources(ctx context.Context, configured map[string]idempotency.SourceConfig) error {
-	sources, err := p.admin.Sources(ctx)
+	sources, err := p.triage.Admin.Sources(ctx)
 	if err != nil {
 		return err
 	}
