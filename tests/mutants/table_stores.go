@@ -175,7 +175,7 @@ var mysqlAndSQLiteMutants = []mutant{
 		file:  "internal/sqlconn/poolmap/poolmap.go",
 		old:   "pointer.Kind() != reflect.Pointer ||",
 		new:   "true ||",
-		pkg:   "tests",
+		pkg:   "tests/transactions",
 		tests: []string{"TestPluginDoesNotRetainClosedPools"},
 	},
 	{
@@ -183,7 +183,7 @@ var mysqlAndSQLiteMutants = []mutant{
 		file:  "sweeper.go",
 		old:   "s.passes&(s.passes-1) == 0",
 		new:   "false",
-		pkg:   "tests",
+		pkg:   "tests/operations",
 		tests: []string{"TestSweeperRunRevisitsEarlierKeys"},
 	},
 	{

@@ -119,7 +119,7 @@ var webhookMutants = []mutant{
 		file:      "webhook/delivery.go",
 		old:       "if l.reported {",
 		new:       "if false {",
-		pkg:       "tests",
+		pkg:       "tests/transactions",
 		tests:     []string{"TestRowLockIsEnoughAtRepeatableRead"},
 		databases: "mysql",
 	},
@@ -160,7 +160,7 @@ var webhookMutants = []mutant{
 		file:  "webhook/event_id.go",
 		old:   " && !errors.Is(err, errVerifierUnavailable)",
 		new:   "",
-		pkg:   "tests",
+		pkg:   "tests/decisions",
 		tests: []string{"TestDatabaseFailureInVerificationIsNeitherUnauthorizedNorVerified"},
 	},
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// A scenario needs a migrated database of its own, with an empty table orders (id, event). The suite in tests/ runs the
+// A scenario needs a migrated database of its own, with an empty table orders (id, event). tests/transactions runs the
 // scenarios on its databases, and tests/stores on the other drivers.
 
 // IDsAreComparedByTheirBytes checks that no collation or type conversion merges keys, in Do or in DoBatch.

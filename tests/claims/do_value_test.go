@@ -1,0 +1,217 @@
+package claims
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"reflect"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/tests/fixture"
+)
+
+type receipt struct {
+	Order  string
+	Total  float64
+	Lines  []string
+	At     time.Time
+	hidden int
+	Cache  string `json:"-"`
+}
+
+// deliverValueTwice delivers an event twice with DoValue, and checks that both deliveries return want and body.
+func deliverValueTwice[T any](t *testing.T, db *gorm.DB, id string, returned, want T, body string) {
+	t.Helper()
+	for i := range 2 {
+		got, result, err := idempotency.DoValue(db, "value", id, nil, func(tx *gorm.DB) (T, error) {
+			return returned, tx.Create(&fixture.Order{Event: id}).Error
+		})
+		if err != nil {
+			t.Fatalf("%s, delivery %d: %v", id, i, err)
+		}
+		bodyMatches := string(result.Body) == body && (result.Body == nil) == (body == "")
+		if result.Replayed != (i == 1) || result.Status != 200 || !bodyMatches {
+			t.Errorf("%s, delivery %d: got %+v, want the body %s", id, i, result, body)
+		}
+		if !reflect.DeepEqual(got, want) {
+			t.Errorf("%s, delivery %d: got %#v, want %#v", id, i, got, want)
+		}
+	}
+	fixture.AssertOrderCount(t, db, id, 1)
+}
+
+// The first delivery and every duplicate return the same value: the one decoded from the stored JSON.
+func TestDoValueReturnsSameValueToEveryDelivery(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		at := time.Date(2025, 3, 30, 1, 59, 59, 1, time.UTC)
+		deliverValueTwice(t, db, "struct", &receipt{
+			Order:  "<ż>\x00",
+			Lines:  []string{},
+			At:     at,
+			hidden: 1,
+			Cache:  "x",
+		}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
+			`{"Order":"\u003cż\u003e\u0000","Total":0,"Lines":[],"At":"2025-03-30T01:59:59.000000001Z"}`)
+		deliverValueTwice[*receipt](t, db, "nil pointer", nil, nil, `null`)
+		deliverValueTwice[any](t, db, "nil interface", nil, nil, ``)
+		deliverValueTwice[any](t, db, "int in an interface", 1, 1.0, `1`)
+		deliverValueTwice(t, db, "nothing", struct{}{}, struct{}{}, `{}`)
+		deliverValueTwice(t, db, "message", json.RawMessage(` {"a": 1e400}`), json.RawMessage(`{"a": 1e400}`), ` {"a": 1e400}`)
+		deliverValueTwice[json.RawMessage](t, db, "nil message", nil, nil, ``)
+		deliverValueTwice(t, db, "named bytes", namedBytes{1, 2}, namedBytes{1, 2}, `"AQI="`)
+	})
+}
+
+type namedBytes []byte
+
+// A value that cannot be stored, or cannot be decoded for a duplicate, is rejected before anything is committed. With
+// any error DoValue returns the zero value, whatever the handler returned.
+func TestDoValueRejectsUnreplayableValues(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{Config: idempotency.Config{MaxResponseBytes: 1000}})
+		requireValueRejected(t, db, func() {}, nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, fmt.Stringer(time.Second), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, undecodableValue{}, nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, unmarshalable{}, nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, any([]byte("x")), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, []byte("x"), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, json.RawMessage("{"), nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, strings.Repeat("x", 1000), nil, idempotency.ErrResponseTooLarge)
+		requireValueRejected(t, db, 1, fixture.ErrRollback, fixture.ErrRollback)
+	})
+}
+
+func requireValueRejected[T any](t *testing.T, db *gorm.DB, returned T, failure, want error) {
+	t.Helper()
+	var zero T
+	got, result, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (T, error) {
+		return returned, errors.Join(fixture.WriteOrder(tx), failure)
+	})
+	fixture.RequireError(t, err, want)
+	if result != nil || !reflect.DeepEqual(any(got), any(zero)) || strings.Contains(err.Error(), "SECRET") {
+		t.Errorf("got %#v, %+v, %v; want the zero value, no result and an error without the secret", got, result, err)
+	}
+	fixture.AssertNoKey(t, db, "s", "e")
+	fixture.AssertOrderCount(t, db, "e", 0)
+}
+
+// undecodableValue marshals to JSON that it cannot be unmarshaled from.
+type undecodableValue struct{ N int }
+
+func (undecodableValue) MarshalJSON() ([]byte, error) { return []byte(`{"N":"SECRET"}`), nil }
+
+// If the stored body does not decode into the type, DoValue returns both the Result and an error. The event has been
+// processed, so the error is not retryable.
+func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		for id, respond := range map[string]func(*gorm.DB) error{
+			"another type": fixture.RespondJSON(map[string]string{"Order": "SECRET", "Total": "SECRET"}),
+			"invalid JSON": fixture.RespondRaw(200, nil, []byte("SECRET")),
+			"empty":        fixture.RespondRaw(200, nil, []byte{}),
+		} {
+			_, err := idempotency.Do(db, "s", id, nil, respond)
+			fixture.RequireNoError(t, err)
+			value, result, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (receipt, error) {
+				return receipt{}, fixture.MustNotRun(t)(tx)
+			})
+			isReplay := result != nil && result.Replayed
+			isPermanentErr := err != nil && !idempotency.Retryable(err)
+			if !isReplay || !isPermanentErr || !reflect.DeepEqual(value, receipt{}) {
+				t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
+			}
+			if strings.Contains(err.Error(), "SECRET") || !strings.Contains(err.Error(), "receipt") {
+				t.Errorf("%s: got error %q, want one that names the type and omits the response", id, err)
+			}
+		}
+	})
+}
+
+// DoValue uses the returned value as the response, so Respond is rejected and has no effect.
+func TestRespondInsideDoValue(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		value, _, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) (string, error) {
+			fixture.RequireError(t, idempotency.Respond(tx, 201, "response"), idempotency.ErrAlreadyResponded)
+			// A nested handler has its own response.
+			_, err := idempotency.Do(tx, "s", "inner", nil, fixture.RespondJSON("inner"))
+			return "value", err
+		})
+		if value != "value" || err != nil {
+			t.Errorf("got %q, %v; want the handler's value", value, err)
+		}
+	})
+}
+
+// A response that a goroutine sets during the commit is rejected, not silently dropped.
+func TestResponseDuringCommitIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, trace := fixture.OpenTraced(t, fixture.DBOptions{})
+		var retained *gorm.DB
+		var late error
+		trace.BeforeStep("commit", func(*pgx.Conn) { late = idempotency.Respond(retained, 500, "late") })
+		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
+			retained = tx
+			return nil
+		})
+		fixture.RequireNoError(t, err)
+		fixture.RequireError(t, late, idempotency.ErrAlreadyResponded)
+	})
+}
+
+func TestLargeIntegersInAnAnyKeepTheirDigits(t *testing.T) {
+	t.Parallel()
+	type embedded struct{ Inner any }
+	type typed struct {
+		embedded
+
+		Values []any
+		Number json.Number
+		Float  float64
+	}
+	const large = 1<<53 + 1
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		deliverValueTwice(t, db, "map",
+			map[string]any{"id": int64(large), "n": 1<<53 - 1, "x": 0.5},
+			map[string]any{"id": int64(large), "n": float64(1<<53 - 1), "x": 0.5},
+			`{"id":9007199254740993,"n":9007199254740991,"x":0.5}`)
+		deliverValueTwice[any](t, db, "any", int64(-large), int64(-large), "-9007199254740993")
+		exact := &typed{
+			embedded: embedded{Inner: map[string]any{"a": []any{uint64(1<<64 - 1), 1.0}}},
+			Values:   []any{1e20, json.Number("100000000000000000001"), nil},
+			Number:   "1",
+			Float:    1 << 60,
+		}
+		deliverValueTwice(t, db, "struct", exact, exact, `{"Inner":{"a":[18446744073709551615,1]},`+
+			`"Values":[100000000000000000000,100000000000000000001,null],"Number":1,"Float":1152921504606847000}`)
+	})
+}
+
+func TestDecodeOfALargeIntegerIsOtherwiseLikeUnmarshal(t *testing.T) {
+	t.Parallel()
+	cyclic := map[string]any{}
+	cyclic["self"] = cyclic
+	fixture.RequireNoError(t, (&idempotency.Result{Body: []byte(`{"id":9007199254740993}`)}).Decode(&cyclic))
+	if got := cyclic["id"]; got != int64(1<<53+1) {
+		t.Errorf("got %#v, want the exact ID", got)
+	}
+	for body, target := range map[string]any{"9007199254740993 1": new(any), "9007199254740993": new(string), "9007199254740994": nil} {
+		if err := (&idempotency.Result{Body: []byte(body)}).Decode(target); err == nil {
+			t.Errorf("%s into %T: got no error, want one", body, target)
+		}
+	}
+}

@@ -1,9 +1,0 @@
-package tests
-
-import (
-	"testing"
-
-	"github.com/gorm-idempotency/idempotency/internal/testrig/parallel"
-)
-
-func TestMain(m *testing.M) { parallel.Main(m) }
