@@ -2,11 +2,9 @@ package idempotency
 
 import (
 	"database/sql"
-	"errors"
 	"fmt"
 	"math"
 
-	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -57,13 +55,13 @@ func (c *call) lacksChosenIsolation() bool {
 func (c *call) checkLostUpdates() error {
 	server, hasGapLocks := c.store.(store.GapLocks)
 	if hasGapLocks && c.lacksChosenIsolation() && server.PreventsLostUpdates(c.scope.Pool) {
-		return c.IsolationError("the connection is SERIALIZABLE or has innodb_snapshot_isolation, which prevents lost updates, unlike READ COMMITTED")
+		return newIsolationError("the connection is SERIALIZABLE or has innodb_snapshot_isolation, which prevents lost updates, unlike READ COMMITTED")
 	}
 	return nil
 }
 
-// IsolationError implements txscope.Owner.
-func (*call) IsolationError(cause string) error {
+// newIsolationError returns the error for a handler that cannot run until the application has chosen an isolation level.
+func newIsolationError(cause string) error {
 	const advice = "choose sql.LevelReadCommitted if your handlers prevent races with single statements, unique indexes, Lock, " +
 		"or locks on rows that exist, as in docs/locks.md; " +
 		"choose idempotency.ConnectionIsolation, and retry Transient errors, if they rely on the level of db.Transaction: " +
@@ -75,11 +73,3 @@ func (*call) IsolationError(cause string) error {
 type isolationError struct{ *ConfigError }
 
 func (e isolationError) Unwrap() []error { return []error{e.ConfigError, store.ErrIsolationUnset} }
-
-// logIsolationError is called when the call's transaction has ended. A consumer pauses for that error without showing it. An inner
-// call leaves this to the enclosing one, which holds a connection that the logger may need.
-func (c *call) logIsolationError(err error) {
-	if !c.joined() && errors.Is(err, store.ErrIsolationUnset) {
-		logline.Errorf(WithoutScope(c.ctx), c.db.Logger, "%v", err)
-	}
-}

@@ -9,8 +9,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/callopt"
 	"github.com/gorm-idempotency/idempotency/internal/placeholder"
-	"github.com/gorm-idempotency/idempotency/internal/snapshot"
 )
 
 // delivery is a webhook event or API request, together with its idempotency key.
@@ -58,20 +58,25 @@ func (d delivery) event() Event {
 // do claims the delivery's key and runs handle, like [idempotency.Do]. If the event is already stored under an earlier
 // ID, do skips handle, copies that response to the new key, and returns it.
 func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
-	lookups := d.earlierLookups()
+	opts := d.opts
+	keys := d.earlierKeys()
+	if keys != nil {
+		opts = keys.options()
+	}
 	var handlerErr error
 	var earlier *idempotency.Result
 	result, err := idempotency.Do(db, d.source, d.id, d.payload, func(tx *gorm.DB) (err error) {
 		defer func() { handlerErr = err }()
-		earlier, err = lookups.find(tx)
-		if err != nil {
-			return err
+		if keys != nil {
+			if earlier, err = keys.find(tx); err != nil {
+				return err
+			}
 		}
 		if earlier != nil {
 			return idempotency.RespondRaw(tx, earlier.Status, earlier.Header, earlier.Body)
 		}
 		return handle(tx)
-	}, lookups.addOptions(d.opts)...)
+	}, opts...)
 
 	// A mismatch can also come from the handler or the earlier ID instead of this key.
 	keyMismatch := errors.Is(err, idempotency.ErrDigestMismatch) && !errors.Is(handlerErr, idempotency.ErrDigestMismatch)
@@ -87,85 +92,69 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 	return result, nil
 }
 
-// earlierLookups returns a lookup for each other ID under which the event may have a key.
-func (d delivery) earlierLookups() earlierLookups {
-	var lookups earlierLookups
+// earlierKeys looks a delivery up under its earlier IDs.
+type earlierKeys struct {
+	delivery
+
+	lookups []callopt.Lookup
+}
+
+// earlierKeys returns nil unless the event may have a key under another ID.
+func (d delivery) earlierKeys() *earlierKeys {
+	var lookups []callopt.Lookup
 	for _, id := range d.earlierIDs {
 		couldBeStored := !placeholder.Is(id) && len(id) <= maxIDBytes
 		if couldBeStored && id != d.id {
-			lookups = append(lookups, &earlierLookup{delivery: d, earlierID: id})
+			lookups = append(lookups, callopt.Lookup{ID: id})
 		}
 	}
-	return lookups
-}
-
-// earlierLookup looks a delivery up under one earlier ID, normally at the start of its transaction.
-//
-// At MySQL's REPEATABLE READ, a read there would take the transaction's snapshot, and the handler would read old rows even
-// after a row lock. The call then makes the lookup itself, just before its claim.
-type earlierLookup struct {
-	delivery
-
-	earlierID string
-
-	// reported is true if the call has made the lookup, and has set result and err.
-	reported bool
-	result   *idempotency.Result
-	err      error
-}
-
-var withLookup = snapshot.WithLookup.(func(id string, report func(*idempotency.Result, error)) idempotency.Option)
-
-// report receives the result of a lookup that the call has made.
-func (l *earlierLookup) report(result *idempotency.Result, err error) {
-	l.reported = true
-	l.result = result
-	l.err = err
-}
-
-// replay is idempotency.Replay for the earlier ID.
-func (l *earlierLookup) replay(tx *gorm.DB) (*idempotency.Result, error) {
-	if l.reported {
-		return l.result, l.err
+	if len(lookups) == 0 {
+		return nil
 	}
-	// A call inside a transaction rejects these two options, which the delivery has already applied.
-	opts := append(slices.Clip(l.opts), idempotency.WithBefore(nil), idempotency.WithTxOptions(nil))
-	return idempotency.Replay(tx, l.source, l.earlierID, l.payload, opts...)
+	return &earlierKeys{delivery: d, lookups: lookups}
 }
 
-// find returns the response stored under the earlier ID, or nil if there is none.
-func (l *earlierLookup) find(tx *gorm.DB) (*idempotency.Result, error) {
-	result, err := l.replay(tx)
-	switch {
-	case err == nil:
-		return result, nil
-	case errors.Is(err, idempotency.ErrKeyNotFound):
-		return nil, nil
-	case l.earlierIDShared && errors.Is(err, idempotency.ErrDigestMismatch):
-		return nil, nil // The key belongs to a different event.
-	case errors.Is(err, idempotency.ErrInFlight):
-		return nil, errEarlierInFlight
+// options returns the delivery's options, and one that lets Do make the lookups. Those end before an invalid ID, which Replay
+// reports without a statement.
+func (e *earlierKeys) options() []idempotency.Option {
+	valid := slices.IndexFunc(e.lookups, func(lookup callopt.Lookup) bool { return idempotency.ValidateKey(e.source, lookup.ID) != nil })
+	if valid < 0 {
+		valid = len(e.lookups)
 	}
-	return nil, err
-}
-
-// earlierLookups are the lookups of one delivery.
-type earlierLookups []*earlierLookup
-
-// addOptions returns opts with the options that let Do make the lookups.
-func (lookups earlierLookups) addOptions(opts []idempotency.Option) []idempotency.Option {
-	for _, lookup := range lookups {
-		opts = append(slices.Clip(opts), withLookup(lookup.earlierID, lookup.report))
-	}
-	return opts
+	var option idempotency.Option
+	callopt.Set(&option, func(settings *callopt.Settings) { settings.Earlier = e.lookups[:valid] })
+	return append(slices.Clip(e.opts), option)
 }
 
 // find returns the first response that is stored under an earlier ID, or nil if there is none.
-func (lookups earlierLookups) find(tx *gorm.DB) (*idempotency.Result, error) {
-	for _, lookup := range lookups {
-		if result, err := lookup.find(tx); result != nil || err != nil {
-			return result, err
+func (e *earlierKeys) find(tx *gorm.DB) (*idempotency.Result, error) {
+	for _, lookup := range e.lookups {
+		result, err := e.replay(tx, lookup)
+		belongsToOtherEvent := e.earlierIDShared && errors.Is(err, idempotency.ErrDigestMismatch)
+		switch {
+		case errors.Is(err, idempotency.ErrKeyNotFound), belongsToOtherEvent:
+			continue
+		case errors.Is(err, idempotency.ErrInFlight):
+			return nil, errEarlierInFlight
 		}
+		return result, err
 	}
 	return nil, nil
+}
+
+// replay is idempotency.Replay for an earlier ID, at the start of the delivery's transaction.
+//
+// At MySQL's REPEATABLE READ, a read there would take the transaction's snapshot, and the handler would read old rows even
+// after a row lock. The call has then made the lookup itself, just before its claim.
+func (e *earlierKeys) replay(tx *gorm.DB, lookup callopt.Lookup) (*idempotency.Result, error) {
+	if !lookup.Done {
+		// A call inside a transaction rejects these two options, which the delivery has already applied.
+		opts := append(slices.Clip(e.opts), idempotency.WithBefore(nil), idempotency.WithTxOptions(nil))
+		return idempotency.Replay(tx, e.source, lookup.ID, e.payload, opts...)
+	}
+	if lookup.Err != nil {
+		return nil, lookup.Err
+	}
+	stored := lookup.Response
+	return &idempotency.Result{Replayed: true, Status: stored.Status, Header: stored.Header, Body: stored.Body, ClaimedAt: lookup.ClaimedAt}, nil
 }

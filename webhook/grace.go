@@ -8,6 +8,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // gracePeriod is how long a handler may continue after its client has left. A client that times out will retry, and a
@@ -52,8 +53,8 @@ type outlastingContext struct {
 	request context.Context
 }
 
-// CallerErr lets [idempotency.Do] recognize a write that failed because it had the request's context. The delivery then
-// fails, even if the handler ignores that error.
+var _ txscope.OutlastingContext = (*outlastingContext)(nil)
+
 func (c *outlastingContext) CallerErr() error { return c.request.Err() }
 
 // withDeadlineOnly returns a context that has the values and the deadline of ctx, but is not cancelled with it.

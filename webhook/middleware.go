@@ -14,6 +14,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // middleware is the part that EventID and IdempotencyKey share. It runs an ordinary http.Handler in the transaction of
@@ -24,14 +26,14 @@ type middleware struct {
 	// commit is the application's rule. It may be nil.
 	commit CommitRule
 
-	// commitsByDefault decides for statuses below 500 if the application has no rule.
-	commitsByDefault func(status int) bool
+	// commitsByDefault decides if the application has no rule.
+	commitsByDefault func(verdict.Response) bool
 
 	// needsWholeResponse is true if a response that may be truncated must roll back. A webhook's response is only an
 	// acknowledgement, and its handler may keep working after it.
 	needsWholeResponse bool
 
-	// refusesDenials is true if a denial must not discard a write silently. See denial.go.
+	// refusesDenials is true if a denial must not discard a write silently.
 	refusesDenials bool
 }
 
@@ -83,7 +85,7 @@ type exchange struct {
 
 // runHandler calls the handler inside the delivery's transaction. An error rolls the transaction back.
 func (x *exchange) runHandler(tx *gorm.DB) error {
-	state := newHandlerState(tx.Statement.Context, x.handler, x.r, x.uploads)
+	state := newHandlerState(txscope.HandlerOf(tx), x.handler, x.r, x.uploads)
 	defer state.returned.Store(true)
 
 	ctx := x.handlerContext(tx.Statement.Context, state)
@@ -101,20 +103,13 @@ func (x *exchange) runHandler(tx *gorm.DB) error {
 	}
 	// With any other response than that of Error, the skip concerned only a part of the request, such as a batch's item.
 	acknowledged := x.response.status == http.StatusOK && x.response.body.Len() == 0 && x.response.writeErr == nil
-	if skip := state.skip.Load(); skip != nil && acknowledged && !commitsAfterSkip(tx, *skip) {
+	if skip := state.skip.Load(); skip != nil && acknowledged && !state.call.AcknowledgeInnerSkip(*skip) {
 		return *skip
 	}
-	if err := x.verdict(ctx, state); err != nil {
+	if err := x.checkResponse(ctx, state); err != nil {
 		return err
 	}
 	return x.response.store(tx)
-}
-
-// commitsAfterSkip reports whether skip comes from a call inside the handler of tx, and hides no other call's result.
-// It then applies only to that call's event, and must not discard the handler's writes.
-func commitsAfterSkip(tx *gorm.DB, skip error) bool {
-	handler, ok := tx.Statement.Context.(interface{ AcknowledgeInnerSkip(skip error) bool })
-	return ok && handler.AcknowledgeInnerSkip(skip)
 }
 
 // handlerContext returns the handler's context. It is derived from txCtx, which routes the handler's statements to the
@@ -149,8 +144,8 @@ func (x *exchange) cancelHandlerContext() {
 	}
 }
 
-// verdict returns nil if the handler's response commits the transaction, and otherwise the reason for rolling back.
-func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
+// checkResponse returns nil if the handler's response commits the transaction, and otherwise the reason for rolling back.
+func (x *exchange) checkResponse(ctx context.Context, state *handlerState) error {
 	if errors.Is(context.Cause(ctx), errClientLeft) {
 		return errClientLeft
 	}
@@ -161,13 +156,19 @@ func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
 	if err != nil {
 		return err
 	}
-	if rpc == rpcNotFailed && !x.asksForRetry(state) && state.rules.accept(x.response, x.commitsByDefault(state)) {
+	response := verdict.Response{
+		Status:       x.response.status,
+		FailedRPC:    rpc != rpcNotFailed,
+		ForInFlight:  x.asksForRetry(state),
+		ForPermanent: state.permanentStatus.Load() == int64(x.response.status),
+	}
+	if response.MayCommit() && state.rules.accept(x.response, x.handler.commitsByDefault(response)) {
 		if x.response.endedWithClient && x.handler.needsWholeResponse {
 			return errEndedWithClient
 		}
 		return ctx.Err() // A handler whose context has ended may have cut its response short.
 	}
-	if rpc == rpcDenied || isDenial(x.response.status) {
+	if rpc == rpcDenied || verdict.IsDenial(x.response.status) {
 		if err := state.refuseDenial(x.response.status, x.response.sent, x.response.body.Bytes()); err != nil {
 			return err
 		}
@@ -175,13 +176,7 @@ func (x *exchange) verdict(ctx context.Context, state *handlerState) error {
 	return x.explainRollback(ctx, state)
 }
 
-// commitsByDefault reports whether the response commits if the application has no rule.
-func (x *exchange) commitsByDefault(state *handlerState) bool {
-	isPermanentError := state.permanentStatus.Load() == int64(x.response.status)
-	return x.handler.commitsByDefault(x.response.status) && !isPermanentError
-}
-
-// asksForRetry reports whether the response is this package's 409. If that were stored, no retry could succeed.
+// asksForRetry reports whether the response is this package's 409.
 func (x *exchange) asksForRetry(state *handlerState) bool {
 	return state.inFlight.Load() && x.response.status == http.StatusConflict
 }

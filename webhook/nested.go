@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // A request can pass through a middleware more than once, for example if it wraps both the router and a route. The
@@ -30,8 +31,8 @@ type handlerState struct {
 	// request is the context of the request that the middleware received.
 	request context.Context
 
-	// call is the context that Do has given the handler.
-	call context.Context
+	// call is the scope in which Do runs the handler.
+	call *txscope.Scope
 
 	// enclosing is the state of an enclosing middleware's handler, or nil. It cannot be looked up in request later,
 	// because Fiber's adapter copies the handler's own values there.
@@ -40,7 +41,7 @@ type handlerState struct {
 	rules   commitRules
 	uploads *uploads
 
-	// checkDenial is the result of watchWrites. It is nil for a webhook, whose sender has no PIN to guess.
+	// checkDenial is the result of WatchWrites. It is nil for a webhook, whose sender has no PIN to guess.
 	checkDenial func() error
 
 	// limitStream makes the handler's context end a grace period after the client has left. It may be called repeatedly.
@@ -70,10 +71,10 @@ type visit struct {
 }
 
 // newHandlerState returns the state of a run that starts at h.
-func newHandlerState(call context.Context, h *wrappedHandler, r *http.Request, uploads *uploads) *handlerState {
+func newHandlerState(call *txscope.Scope, h *wrappedHandler, r *http.Request, uploads *uploads) *handlerState {
 	state := &handlerState{request: r.Context(), call: call, enclosing: enclosingHandler(r.Context()), uploads: uploads}
 	if h.refusesDenials {
-		state.checkDenial = watchWrites(call)
+		state.checkDenial = call.WatchWrites()
 	}
 	state.rules.add(h.commit)
 	state.visits.Store(visit{handler: h, path: r.URL.Path}, true)
@@ -90,11 +91,10 @@ func (s *handlerState) clientLeft() bool {
 
 // overrule returns the failure with which Do would replace the handler's ErrSkip or Permanent error, or nil if err stands.
 func (s *handlerState) overrule(err error) error {
-	reviewer, ok := s.call.(interface{ Overrule(err error) error })
-	if !ok || s.returned.Load() {
+	if s.returned.Load() {
 		return nil
 	}
-	failure := reviewer.Overrule(err)
+	failure := s.call.Overrule(err)
 	if failure != nil {
 		s.overruled.Store(true)
 	}

@@ -15,6 +15,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // recorder is an http.ResponseWriter that buffers a response until the transaction has ended.
@@ -211,7 +212,7 @@ func (rec *recorder) Write(data []byte) (int, error) {
 // checkWrite returns an error if the body cannot grow by size bytes. The caller must hold mu.
 func (rec *recorder) checkWrite(size int) error {
 	limit := maxResponseBytes // Other responses than a success may be sent without being stored.
-	if isSuccess(rec.status) {
+	if verdict.IsSuccess(rec.status) {
 		if err := rec.ctx.Err(); err != nil {
 			return err
 		}

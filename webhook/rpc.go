@@ -14,6 +14,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // gRPC, gRPC-Web and Connect streams respond 200 to a failed call. The outcome is in a trailer or in the last frame.
@@ -104,7 +106,7 @@ type rpcOutcome int
 
 const (
 	rpcNotFailed rpcOutcome = iota // The call has succeeded, or the request is no RPC.
-	rpcDenied                      // The code is Unauthenticated, PermissionDenied or ResourceExhausted.
+	rpcDenied                      // The code is a denial.
 	rpcFailed                      // The call has failed in any other way.
 )
 
@@ -120,12 +122,12 @@ func rpcOutcomeOf(request http.Header, response *recorder) (rpcOutcome, error) {
 	if kind == connectStreamType {
 		return connectStreamOutcome(response)
 	}
-	switch grpcStatus(response, kind) {
-	case "":
+	switch code := grpcStatus(response, kind); {
+	case code == "":
 		return rpcFailed, errRPCStatus
-	case "0":
+	case code == "0":
 		return rpcNotFailed, nil
-	case "16", "7", "8":
+	case verdict.IsGRPCDenial(code):
 		return rpcDenied, nil
 	}
 	return rpcFailed, nil
@@ -143,8 +145,7 @@ func connectStreamOutcome(response *recorder) (rpcOutcome, error) {
 		return rpcNotFailed, nil
 	}
 	fields, _ := end.Error.(map[string]any)
-	switch fields["code"] {
-	case "unauthenticated", "permission_denied", "resource_exhausted":
+	if code, _ := fields["code"].(string); verdict.IsConnectDenial(code) {
 		return rpcDenied, nil
 	}
 	return rpcFailed, nil

@@ -12,7 +12,7 @@
 // unchanged, except for an ErrSkip or Permanent that [idempotency.Do] would overrule. A response that the handler has already
 // written is sent if its status is 400 or above, and discarded otherwise.
 //
-// The package imports only Echo, GORM, the standard library, and the public API of packages idempotency and webhook.
+// The package imports only Echo, GORM, the standard library, and the packages idempotency, webhook and verdict.
 package idempotencyecho
 
 import (

@@ -8,6 +8,7 @@ import (
 
 	"github.com/labstack/echo/v5"
 
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -52,7 +53,7 @@ func runInTransaction(c *echo.Context, w http.ResponseWriter, r *http.Request, n
 	c.SetResponse(response)
 	if err := next(c); err != nil {
 		webhook.Rollback(w, statusOf(err))
-		return cmp.Or(overrule(w, err), err)
+		return cmp.Or(w.(verdict.Overruler).Overrule(err), err)
 	}
 	failedOnSavedResponse := !startedBefore && sentStatus(outerResponse) >= http.StatusBadRequest
 	if failedOnSavedResponse {
@@ -72,16 +73,6 @@ func sentStatus(w http.ResponseWriter) int {
 		return 0
 	}
 	return response.Status
-}
-
-// overrule returns the failure that replaces a handler's error, as after a timeout or a refused denial, or nil if err
-// stands. w is the middleware's writer.
-func overrule(w http.ResponseWriter, err error) error {
-	reviewer, ok := w.(interface{ Overrule(err error) error })
-	if !ok {
-		return nil
-	}
-	return reviewer.Overrule(err)
 }
 
 // statusOf returns the status with which Echo's default error handler responds to err.

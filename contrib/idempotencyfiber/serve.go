@@ -9,6 +9,7 @@ import (
 
 	"github.com/gofiber/fiber/v3"
 
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -79,7 +80,7 @@ func runInTransaction(c fiber.Ctx, w http.ResponseWriter, r *http.Request, clien
 	}
 	if err != nil {
 		webhook.Rollback(w, statusOf(c, err))
-		return cmp.Or(overrule(w, err), err)
+		return cmp.Or(w.(verdict.Overruler).Overrule(err), err)
 	}
 	if dropped(c) {
 		webhook.Rollback(w, http.StatusInternalServerError)
@@ -136,16 +137,6 @@ func discardSuccess(c fiber.Ctx, outerHeader http.Header) {
 	}
 	response.ResetBody()
 	response.SetStatusCode(http.StatusInternalServerError)
-}
-
-// overrule returns the failure that replaces a handler's error, as after a timeout or a refused denial, or nil if err
-// stands. w is the middleware's writer.
-func overrule(w http.ResponseWriter, err error) error {
-	reviewer, ok := w.(interface{ Overrule(err error) error })
-	if !ok {
-		return nil
-	}
-	return reviewer.Overrule(err)
 }
 
 // statusOf returns the status with which an error handler is likely to respond to err. It may keep one that the handler has set.

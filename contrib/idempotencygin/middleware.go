@@ -12,7 +12,7 @@
 // the client receives the error status that the handler set, or 500. In c.Errors, an ErrSkip or Permanent is replaced if
 // [idempotency.Do] would overrule it.
 //
-// The package imports only gin, GORM, the standard library, and the public API of packages idempotency and webhook.
+// The package imports only gin, GORM, the standard library, and the packages idempotency, webhook and verdict.
 package idempotencygin
 
 import (

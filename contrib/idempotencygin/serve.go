@@ -9,6 +9,7 @@ import (
 
 	"github.com/gin-gonic/gin"
 
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -117,7 +118,7 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 	}
 	webhook.Rollback(w, status)
 	if reportedError {
-		overruleErrors(w, c.Errors[earlierErrors:])
+		overruleErrors(w.(verdict.Overruler), c.Errors[earlierErrors:])
 	}
 	if keepsResponse {
 		return outcome{written: true}
@@ -125,14 +126,10 @@ func runInTransaction(c *gin.Context, w http.ResponseWriter, r *http.Request) ou
 	return outcome{errorStatus: status}
 }
 
-// overruleErrors replaces a handler's errors after a timeout or a refused denial. w is the middleware's writer.
-func overruleErrors(w http.ResponseWriter, reported []*gin.Error) {
-	reviewer, ok := w.(interface{ Overrule(err error) error })
-	if !ok {
-		return
-	}
+// overruleErrors replaces a handler's errors after a timeout or a refused denial.
+func overruleErrors(w verdict.Overruler, reported []*gin.Error) {
 	for i, original := range reported {
-		if failure := reviewer.Overrule(original.Err); failure != nil {
+		if failure := w.Overrule(original.Err); failure != nil {
 			reported[i] = &gin.Error{Err: failure, Type: original.Type, Meta: original.Meta} // Requests may share the original.
 		}
 	}

@@ -3,11 +3,16 @@ package idempotencygrpc
 import (
 	"context"
 	"errors"
+	"strconv"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // call is the state of one RPC that needs a key.
@@ -61,7 +66,7 @@ func (c *call) deliver(ctx context.Context, payload []byte) (*idempotency.Result
 	returned := false
 	defer func() {
 		if !returned {
-			errorf(ctx, c.db.Logger, "%s: the handler panicked or called runtime.Goexit", c.logPrefix())
+			logline.Errorf(ctx, c.db.Logger, "%s: the handler panicked or called runtime.Goexit", c.logPrefix())
 		}
 	}()
 	result, err := idempotency.Do(c.db.WithContext(ctx), source, c.id, payload, c.runHandler, withRequestDigest)
@@ -79,13 +84,14 @@ func (c *call) runHandler(tx *gorm.DB) error {
 
 	ctx := grpc.NewContextWithServerTransportStream(tx.Statement.Context, stream)
 	ctx = context.WithValue(ctx, heldKey{id: c.id}, stream)
-	checkDenial := watchWrites(tx)
+	scope := txscope.HandlerOf(tx)
+	checkDenial := scope.WatchWrites()
 	c.response.message, c.handlerErr = c.handler(ctx, c.request)
 	c.response.header, c.response.trailer = stream.close()
 	if c.work.graceExpired() {
 		return errClientLeft
 	}
-	if isDenial(c.handlerErr) {
+	if verdict.IsGRPCDenial(strconv.Itoa(int(status.Code(c.handlerErr)))) {
 		if refusal := checkDenial(); refusal != nil {
 			c.handlerErr = nil
 			return refusal
@@ -94,7 +100,7 @@ func (c *call) runHandler(tx *gorm.DB) error {
 	if err := c.handlerErr; err != nil {
 		c.handlerErr = markUnavailable(ctx, err)
 		c.transientErr = idempotency.TransientError(ctx, nil)
-		if failure := overrule(tx, err); failure != nil {
+		if failure := scope.Overrule(err); failure != nil { // An outer interceptor could otherwise acknowledge the call.
 			c.handlerErr = overruledError{error: failure, status: statusOf(c.handlerErr)}
 		}
 		return withReason(err)
@@ -136,7 +142,7 @@ func (c *call) replay(ctx context.Context, result *idempotency.Result) (any, err
 func (c *call) send(ctx context.Context, r response) any {
 	err := errors.Join(grpc.SetHeader(ctx, r.header), grpc.SetTrailer(ctx, r.trailer))
 	if err != nil && ctx.Err() == nil {
-		warnf(ctx, c.db.Logger, "%s: the response metadata was not sent: %v", c.logPrefix(), err)
+		logline.Warnf(ctx, c.db.Logger, "%s: the response metadata was not sent: %v", c.logPrefix(), err)
 	}
 	return r.message
 }

@@ -9,5 +9,3 @@ func WithGracePeriod(period time.Duration) Option {
 
 // CanonicalRequest returns what a request's digest is computed from.
 var CanonicalRequest = canonicalRequest
-
-var Errorf = errorf

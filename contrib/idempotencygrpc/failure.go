@@ -7,9 +7,10 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/logline"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 const (
@@ -31,7 +32,7 @@ func (c *call) observeRejection(ctx context.Context, err error) {
 	}
 	defer func() {
 		if panicked := recover(); panicked != nil {
-			errorf(ctx, c.db.Logger, "idempotencygrpc: Config.Observe panicked with a %T", panicked)
+			logline.Errorf(ctx, c.db.Logger, "idempotencygrpc: Config.Observe panicked with a %T", panicked)
 		}
 	}()
 	c.observe(ctx, idempotency.Observation{Kind: idempotency.Refused, Source: source, EventID: c.id, Err: err})
@@ -46,7 +47,7 @@ func (c *call) fail(ctx context.Context, err error) error {
 	}
 	blockedClaim := code == codes.Aborted && idempotency.Transient(err) // Unlike a duplicate, it needs an operator.
 	if blockedClaim {
-		errorf(ctx, c.db.Logger, "%s: returned %v: %v", c.logPrefix(), code, cause)
+		logline.Errorf(ctx, c.db.Logger, "%s: returned %v: %v", c.logPrefix(), code, cause)
 	} else {
 		c.logFailure(ctx, code, cause.Error())
 	}
@@ -103,7 +104,7 @@ func isTemporary(err error) bool {
 	needsFix := errors.Is(err, idempotency.ErrSchema) ||
 		errors.Is(err, idempotency.ErrInvalidConfig) ||
 		errors.Is(err, idempotency.ErrUnsupported)
-	return !needsFix && (idempotency.Transient(err) || idempotency.Decide(err) == idempotency.Pause)
+	return !needsFix && verdict.IsOutage(err)
 }
 
 // markUnavailable gives the code Unavailable to a handler's error that has no status, if a transient database failure
@@ -126,33 +127,7 @@ func (unavailableError) GRPCStatus() *status.Status {
 	return status.New(codes.Unavailable, unavailableMessage)
 }
 
-// overrule returns the failure with which idempotency.Do would replace a handler's ErrSkip or Permanent error, or nil if err
-// stands. An outer interceptor could otherwise acknowledge the call.
-func overrule(tx *gorm.DB, err error) error {
-	reviewer, ok := tx.Statement.Context.(interface{ Overrule(err error) error })
-	if !ok {
-		return nil
-	}
-	return reviewer.Overrule(err)
-}
-
-// isDenial reports whether a handler's error tells the client that it may not make its call now.
-func isDenial(err error) bool {
-	code := status.Code(err)
-	return code == codes.Unauthenticated || code == codes.PermissionDenied || code == codes.ResourceExhausted
-}
-
-// watchWrites returns a function that returns an error if a denial by the handler of tx would discard a write, such as a count
-// of wrong PINs.
-func watchWrites(tx *gorm.DB) (checkDenial func() error) {
-	watcher, ok := tx.Statement.Context.(interface{ WatchWrites() func() error })
-	if !ok {
-		return func() error { return nil }
-	}
-	return watcher.WatchWrites()
-}
-
-// overruledError is the result of overrule, with the status of the handler's error. The client must not get the database's text.
+// overruledError is the result of Scope.Overrule, with the status of the handler's error. The client must not get the database's text.
 type overruledError struct {
 	error
 
@@ -175,7 +150,7 @@ func statusOf(err error) *status.Status {
 // warnOfUnknownDeadline logs once that a handler got no grace period, although its client may have caused the timeout.
 func (c *call) warnOfUnknownDeadline(ctx context.Context) {
 	if c.work.endedByUnknownDeadline() && !c.warnedOfDeadline.Swap(true) {
-		warnf(ctx, c.db.Logger, "%s: the handler was stopped at a deadline that may be the client's, because other code has replaced "+
+		logline.Warnf(ctx, c.db.Logger, "%s: the handler was stopped at a deadline that may be the client's, because other code has replaced "+
 			"the call's grpc.ServerTransportStream: give the replacement a Context method that calls that of the original", c.logPrefix())
 	}
 }
@@ -195,12 +170,12 @@ func (c *call) logFailure(ctx context.Context, code codes.Code, cause string) {
 	case codes.Canceled:
 		return // The client knows that it cancelled its call.
 	case codes.Aborted:
-		infof(ctx, c.db.Logger, "%s", line)
+		logline.Infof(ctx, c.db.Logger, "%s", line)
 	case codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.PermissionDenied, codes.FailedPrecondition,
 		codes.OutOfRange, codes.Unauthenticated:
-		warnf(ctx, c.db.Logger, "%s", line)
+		logline.Warnf(ctx, c.db.Logger, "%s", line)
 	default:
-		errorf(ctx, c.db.Logger, "%s", line)
+		logline.Errorf(ctx, c.db.Logger, "%s", line)
 	}
 }
 

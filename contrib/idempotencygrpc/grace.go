@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // gracePeriod is how long a handler may continue after its client has given up. Such a client will retry, and a rollback
@@ -179,6 +181,7 @@ func (*workContext) String() string { return "idempotencygrpc delivery context" 
 // AfterFunc saves package context a goroutine for each derived context.
 func (w *workContext) AfterFunc(fn func()) (stop func() bool) { return context.AfterFunc(w.signal, fn) }
 
-// CallerErr lets idempotency.Do recognize a write that failed because it had the call's context. The delivery then fails,
-// even if the handler ignores that error.
+var _ txscope.OutlastingContext = (*workContext)(nil)
+
+// CallerErr implements txscope.OutlastingContext.
 func (w *workContext) CallerErr() error { return w.call.Err() }

@@ -1,6 +1,6 @@
 // Package idempotencygrpc provides a gRPC server interceptor that processes a unary call once per idempotency key.
 //
-// It may import gRPC, protobuf, GORM and the library's public API.
+// It may import gRPC, protobuf, GORM, the library's public API, and its packages verdict, txscope and logline.
 package idempotencygrpc
 
 import (

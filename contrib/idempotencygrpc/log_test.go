@@ -11,7 +11,6 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/contrib/idempotencygrpc"
 )
 
 // rawLogger records what a logger receives, without formatting it.
@@ -55,14 +54,4 @@ func TestPercentSignIsNotFormattedTwice(t *testing.T) {
 	s := newShop(t, idempotency.Config{})
 	_, _ = intercept(s.interceptor(), "100%d", tea(), fails)
 	s.requireLogged(`100%d" of source "grpc": returned Unknown: rolled back because the handler returned an error` + "\n")
-}
-
-// The handler's own error is not logged, but that of a statement is.
-func TestLongErrorIsNotLoggedWhole(t *testing.T) {
-	t.Parallel()
-	raw := &rawLogger{Interface: logger.Discard}
-	idempotencygrpc.Errorf(t.Context(), raw, "failed: %v", errors.New(strings.Repeat("x", 1<<20)))
-	if len(raw.messages) > 9000 || !strings.Contains(raw.messages, " bytes omitted]") {
-		t.Errorf("got %d bytes, want about 8 KiB around a mark: %.300q", len(raw.messages), raw.messages)
-	}
 }

@@ -2,7 +2,7 @@
 // deliveries and sweeps, and [ObserveTable] covers the idempotency_keys table, failed events and the inbox. README.md
 // lists the spans, metrics and attributes.
 //
-// It imports the library's public packages, GORM and the OpenTelemetry API, but not the OpenTelemetry SDK.
+// It imports the library's public packages, package verdict, GORM and the OpenTelemetry API, but not the OpenTelemetry SDK.
 package idempotencyotel
 
 // scopeName is the instrumentation scope of the tracer and the meter.

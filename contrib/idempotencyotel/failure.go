@@ -12,6 +12,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // This file describes an error for a span. It never uses the error's own text, which may quote a payload.
@@ -24,9 +25,6 @@ const (
 	maxReasonLength = 200
 
 	libraryPath = "github.com/gorm-idempotency/idempotency"
-
-	// panicText is the text of the error that the library reports for a handler that panicked. It is not exported.
-	panicText = "idempotency: the handler panicked or called runtime.Goexit"
 )
 
 // knownError is a sentinel error with its value of error.type. Its text is constant, and therefore safe.
@@ -55,6 +53,7 @@ var knownErrors = []knownError{
 	{err: sql.ErrNoRows, name: "not_found"},
 	{err: gorm.ErrDuplicatedKey, name: "duplicated_key"},
 	{err: gorm.ErrForeignKeyViolated, name: "foreign_key_violated"},
+	{err: verdict.ErrAbandoned, name: "panic"},
 }
 
 // isFailure reports whether the error of a call makes its span fail. The error of a batch wraps ErrSkip or ErrPostponed
@@ -113,13 +112,8 @@ func findKnown(err error) (knownError, bool) {
 			return known, true
 		}
 	}
-	if panicked := findInTree(err, reportsPanic); panicked != nil {
-		return knownError{err: panicked, name: "panic"}, true
-	}
 	return knownError{}, false
 }
-
-func reportsPanic(err error) bool { return packageOf(err) == "errors" && err.Error() == panicText }
 
 // hasInformativeType reports whether the type of err is more than plain text or a wrapper.
 func hasInformativeType(err error) bool {

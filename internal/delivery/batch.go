@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // Batch is one delivery of many events of a source. Set its exported fields, then call Run once.
@@ -50,15 +51,6 @@ type BatchHandler interface {
 
 	// CheckDigest returns an error if a stored row belongs to a different payload than the event's.
 	CheckDigest(event int, stored store.Row) error
-
-	// IsRejection reports whether a consumer would discard an event that has this error.
-	IsRejection(err error) bool
-
-	// IsSkip reports whether a consumer would acknowledge an event that has this error.
-	IsSkip(err error) bool
-
-	// MarkUnrelated marks an error as one that its event did not cause.
-	MarkUnrelated(err error) error
 
 	// NewScope returns the scope for one attempt to process the events, whose IDs are distinct.
 	NewScope(events []int) Scope
@@ -127,7 +119,7 @@ type batchKey struct {
 func (b *Batch) Run(ctx context.Context) {
 	b.ctx = ctx
 	for i := range b.Events {
-		b.Events[i].Result = Failure(ErrAbandoned) // This remains if the handler panics.
+		b.Events[i].Result = Failure(verdict.ErrAbandoned) // This remains if the handler panics.
 	}
 	if b.Ordered {
 		b.runOrdered()

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // attempt is one transaction of a batch. It sets the results of the events that it commits or cannot claim.
@@ -168,7 +169,7 @@ func (b *Batch) sortKeys(keys []*batchKey) (sorted []*batchKey, forStore []store
 // handle runs the handler for the claimed keys, and finishes the transaction.
 func (a *attempt) handle(tx store.Tx, finish finishFunc) Result {
 	b := a.batch
-	b.setResult(Failure(ErrAbandoned), a.keys...) // This replaces the InFlight of an earlier pass if the handler panics.
+	b.setResult(Failure(verdict.ErrAbandoned), a.keys...) // This replaces the InFlight of an earlier pass if the handler panics.
 	for _, key := range a.keys {
 		b.first(key).Progress.Claimed = true
 	}

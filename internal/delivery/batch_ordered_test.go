@@ -11,6 +11,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 var errPoison = errors.New("poison")
@@ -74,7 +75,7 @@ func (c orderedCase) oneByOne() (errs []error, effects []string) {
 			err = errMismatch
 		case stored:
 		case fate == heldBeyondWait:
-			err = delivery.ErrInFlight
+			err = store.ErrInFlight
 		case fate == skipped:
 			err = errSkip
 		case fate == poisoned:
@@ -88,7 +89,7 @@ func (c orderedCase) oneByOne() (errs []error, effects []string) {
 			break
 		}
 	}
-	postponed := slices.Repeat([]error{delivery.ErrPostponed}, len(c.events)-len(errs))
+	postponed := slices.Repeat([]error{verdict.ErrPostponed}, len(c.events)-len(errs))
 	return append(errs, postponed...), effects
 }
 
@@ -184,7 +185,7 @@ func TestOrderedBatchDoesNotPostponeEventsThatMayBeCommitted(t *testing.T) {
 		c.batch.Ordered = true
 		c.batch.Run(t.Context())
 		requireResult(t, c.result(store.MaxBatch-1), delivery.Failed, store.ErrOutcomeUnknown)
-		requireResult(t, c.result(store.MaxBatch), delivery.Failed, delivery.ErrPostponed)
+		requireResult(t, c.result(store.MaxBatch), delivery.Failed, verdict.ErrPostponed)
 	})
 }
 
@@ -201,6 +202,6 @@ func TestOrderedBatchPostponesTheRestIfItIsCancelledAtASkippedEvent(t *testing.T
 			return errSkip
 		}
 		c.batch.Run(ctx)
-		requireResult(t, c.result(1), delivery.Failed, delivery.ErrPostponed)
+		requireResult(t, c.result(1), delivery.Failed, verdict.ErrPostponed)
 	})
 }

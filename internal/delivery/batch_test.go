@@ -10,11 +10,12 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 var (
 	errInvalidKey = errors.New("invalid key")
-	errSkip       = errors.New("skip")
+	errSkip       = verdict.ErrSkip
 )
 
 // consumer runs a batch on a memoryStore. Its handler writes each event's ID as an effect.
@@ -73,12 +74,6 @@ func (*consumer) CheckKey(key store.Key) error {
 func (c *consumer) CheckDigest(event int, stored store.Row) error {
 	return checkDigest(c.batch.Events[event].Digest, stored)
 }
-
-func (*consumer) IsRejection(err error) bool { return errors.Is(err, errMismatch) }
-
-func (*consumer) IsSkip(err error) bool { return errors.Is(err, errSkip) }
-
-func (*consumer) MarkUnrelated(err error) error { return err }
 
 func (c *consumer) NewScope([]int) delivery.Scope {
 	return &scope{consumer: c, report: delivery.ScopeReport{Joined: c.joined}}
@@ -329,7 +324,7 @@ func TestPanicAbandonsTheRestOfABatch(t *testing.T) {
 		c := newConsumer(db, "a", "b")
 		c.failEvent(1, "a", errPanic)
 		requirePanic(t, func() { c.batch.Run(t.Context()) })
-		requireResult(t, c.result(0), delivery.Failed, delivery.ErrAbandoned)
+		requireResult(t, c.result(0), delivery.Failed, verdict.ErrAbandoned)
 		requireResult(t, c.result(1), delivery.Executed, nil)
 		db.requireEffects(t, "b")
 	})
@@ -369,9 +364,9 @@ func TestBatchAndSingleDeliveryAgree(t *testing.T) {
 	}{
 		"stored":                  {arrange: withRow(store.Row{Digest: []byte("a"), Complete: true}), outcome: delivery.Replayed},
 		"different payload":       {arrange: withRow(store.Row{Digest: []byte("b"), Complete: true}), outcome: delivery.Mismatch, err: errMismatch},
-		"incomplete":              {arrange: withRow(store.Row{Digest: []byte("a")}), outcome: delivery.InFlight, err: delivery.ErrInFlight},
+		"incomplete":              {arrange: withRow(store.Row{Digest: []byte("a")}), outcome: delivery.InFlight, err: store.ErrInFlight},
 		"incomplete, and differs": {arrange: withRow(store.Row{Digest: []byte("b")}), outcome: delivery.Mismatch, err: errMismatch},
-		"held":                    {arrange: held, outcome: delivery.InFlight, err: delivery.ErrInFlight},
+		"held":                    {arrange: held, outcome: delivery.InFlight, err: store.ErrInFlight},
 		"held until the deadline": {arrange: held, context: expired, outcome: delivery.InFlight, err: context.DeadlineExceeded},
 		"held until cancelled":    {arrange: held, context: cancelled, outcome: delivery.Failed, err: context.Canceled},
 		"claim conflicts": {

@@ -10,13 +10,14 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 const eventID = "evt_1"
 
 var (
 	errHandler  = errors.New("handler failed")
-	errMismatch = errors.New("different payload")
+	errMismatch = verdict.ErrDigestMismatch
 	errPanic    = errors.New("handler panicked")
 )
 
@@ -138,7 +139,7 @@ func TestBurstOfDuplicatesWaits(t *testing.T) {
 			}
 			burst.Go(func() {
 				d := p.newDelivery(succeeds, 100*time.Millisecond)
-				requireResult(t, d.Run(t.Context()), delivery.InFlight, delivery.ErrInFlight)
+				requireResult(t, d.Run(t.Context()), delivery.InFlight, store.ErrInFlight)
 				if waited := d.Progress().Waited; waited < 50*time.Millisecond {
 					t.Errorf("delivery %d waited %v, want most of 100ms", i, waited)
 				}
@@ -212,7 +213,7 @@ func TestReplayNeverClaims(t *testing.T) {
 		replay := func() delivery.Result { return p.newDelivery(succeeds, 0).Replay(t.Context()) }
 		requireResult(t, replay(), delivery.NotFound, store.ErrKeyNotFound)
 		p.db.holdFor(eventID, time.Second)
-		requireResult(t, replay(), delivery.InFlight, delivery.ErrInFlight)
+		requireResult(t, replay(), delivery.InFlight, store.ErrInFlight)
 		time.Sleep(2 * time.Second)
 		if len(p.db.claims) != 0 {
 			t.Errorf("got claims %v, want none", p.db.claims)
@@ -252,7 +253,7 @@ func TestDuplicateIsInFlightWhileBeforeRuns(t *testing.T) {
 		p := newProcess()
 		first := p.newDelivery(succeeds, 0)
 		first.Before = func(ctx context.Context) (context.Context, error) {
-			requireResult(t, p.deliver(ctx, succeeds, 0), delivery.InFlight, delivery.ErrInFlight)
+			requireResult(t, p.deliver(ctx, succeeds, 0), delivery.InFlight, store.ErrInFlight)
 			return ctx, nil
 		}
 		requireResult(t, first.Run(t.Context()), delivery.Executed, nil)

@@ -7,6 +7,6 @@
 //   - steps.go and result.go have what the two share.
 //   - group.go lets the inbox's external calls share statements.
 //
-// The package has no SQL and does not know what a handler does. It may import package store and its own subpackage
-// gate, but neither database/sql, package txscope nor an implementation of store.
+// The package has no SQL and does not know what a handler does. It may import the packages store and verdict and its own
+// subpackage gate, but neither database/sql, package txscope nor an implementation of store.
 package delivery

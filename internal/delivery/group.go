@@ -19,10 +19,6 @@ type Group interface {
 	Commit(ctx context.Context, digest []byte) (bool, error)
 }
 
-// WithGroup returns the idempotency.Option that sets [Delivery.Group]. The root package assigns this variable, so that package
-// inbox has the option and applications do not.
-var WithGroup func(Group) any
-
 // cancellationWait is the time for the server to release the keys of a cancelled statement.
 const cancellationWait = time.Second
 

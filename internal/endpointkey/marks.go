@@ -1,10 +1,18 @@
+// Package endpointkey has the marks with which a webhook endpoint identifies itself in its keys.
+//
+// The package imports only the standard library.
 package endpointkey
 
 import (
 	"bytes"
 	"encoding/base64"
+	"errors"
 	"slices"
 )
+
+// ErrForeignEvent means that a worker has none of the secrets of the endpoint that stored an event.
+var ErrForeignEvent = errors.New("an endpoint with other secrets has received the event, so this handler has not run; " +
+	"if it does the same work, or the secret was replaced, set Sender.ShareKeys; otherwise give each endpoint its own Sender.Source")
 
 // MarkBytes is the length of a mark.
 const MarkBytes = 6

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"math"
 	"time"
 )
@@ -16,6 +17,20 @@ type RetentionPolicy struct {
 
 	// Minimum keeps keys past their expiry time. It is zero for sources whose retention was not set explicitly.
 	Minimum Retentions
+}
+
+// horizonMargin is how long a webhook's key outlives the last possible resend by default.
+const horizonMargin = 24 * time.Hour
+
+// OfNewKeys returns how long new keys of a source are kept. horizon is that of a webhook's provider, or zero. It extends
+// only the default retention.
+func (p RetentionPolicy) OfNewKeys(source string, horizon time.Duration) time.Duration {
+	retention := cmp.Or(p.Fallback[source], p.Fallback[""])
+	isExplicit := p.Minimum[""] > 0 || p.Minimum[source] > 0
+	if isExplicit {
+		return retention
+	}
+	return max(retention, horizon+horizonMargin)
 }
 
 // Retentions maps each source to how long its keys are kept. The entry "", which is not a valid source, applies to

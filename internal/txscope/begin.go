@@ -1,11 +1,13 @@
 package txscope
 
 import (
+	"context"
 	"errors"
 	"fmt"
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -16,10 +18,10 @@ import (
 //
 // GORM has no callback for Begin or Commit. The first statement on such a handle is the only chance to intervene.
 
-// BeginRemedy tells the user how to fix a call of Begin on a transaction.
-const BeginRemedy = "use Transaction instead of Begin and Commit, or give that code gormDB.WithContext(tx.Statement.Context) instead of tx"
+// beginRemedy tells the user how to fix a call of Begin on a transaction.
+const beginRemedy = "use Transaction instead of Begin and Commit, or give that code gormDB.WithContext(tx.Statement.Context) instead of tx"
 
-const reasonFailedBegin = "its handle comes from a Begin that failed, because the handler's tx is already a transaction; " + BeginRemedy
+const reasonFailedBegin = "its handle comes from a Begin that failed, because the handler's tx is already a transaction; " + beginRemedy
 
 // AbortAfterFailedBegin makes the delivery fail if db is the result of a failed Begin in a handler's transaction, and rolls that
 // transaction back if db could commit it. It returns the error of db, with any such rejection. It must be called before any model's hook.
@@ -29,7 +31,7 @@ func AbortAfterFailedBegin(db *gorm.DB, operation string) error {
 		return db.Error
 	}
 	s := ownerOfStatement(db)
-	if s == nil || s.HookReportedInvalidTransaction() {
+	if s == nil || s.findings.hookReportedInvalidTx.Load() {
 		return db.Error
 	}
 	rejection := s.Reject(operation, tableOf(db), reasonFailedBegin)
@@ -52,29 +54,22 @@ func recordHookError(db *gorm.DB) {
 		return
 	}
 	s := ownerOfStatement(db)
-	if s == nil || s.rejection.Load() != nil {
+	if s == nil || s.findings.rejection.get() != nil {
 		return
 	}
 	for ; s != nil; s = s.Outer() {
-		s.hookReportedInvalidTx.Store(true)
+		s.findings.hookReportedInvalidTx.Store(true)
 	}
 }
 
-// HookReportedInvalidTransaction reports whether a hook has returned gorm.ErrInvalidTransaction, in the handler or an inner one.
-// That error is then no evidence of a failed Begin.
-func (s *Scope) HookReportedInvalidTransaction() bool { return s.hookReportedInvalidTx.Load() }
-
-// withAbortCause adds the rejection that has rolled the transaction back, if there is one, to the handler's result. Without
-// it, the store's rollback would find the transaction ended, and report an unknown outcome.
-func (s *Scope) withAbortCause(err error) error {
-	cause := s.Subtx.Transaction().RollbackCause()
-	switch {
-	case !errors.Is(cause, store.ErrAbortedByRejection), errors.Is(err, cause):
-		return err
-	case err == nil:
-		return cause
-	case errors.Is(err, s.Rejection()):
-		return fmt.Errorf("%w: %w", store.ErrAbortedByRejection, err)
+// warnOfFailedBegin explains GORM's "invalid transaction" to a handler that has checked the error of Begin, and returned it.
+func (s *Scope) warnOfFailedBegin(ctx context.Context, err error) {
+	if s.Tx == nil || !errors.Is(err, gorm.ErrInvalidTransaction) {
+		return
 	}
-	return fmt.Errorf("%w; the handler then returned: %w", cause, err)
+	hasKnownCause := s.findings.anyRejection.get() != nil || s.findings.hookReportedInvalidTx.Load()
+	if !hasKnownCause && s.Warnings.First("failed Begin") {
+		logline.Warnf(Detach(ctx), s.Logger, "idempotency: the handler of %v returned gorm.ErrInvalidTransaction; "+
+			"if it comes from Begin, which fails because tx is already a transaction, %s", s.Key.Key, beginRemedy)
+	}
 }

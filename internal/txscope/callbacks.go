@@ -6,7 +6,6 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/overrule"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -189,7 +188,7 @@ func afterAll(op operation) func(*gorm.DB) {
 	return func(db *gorm.DB) {
 		releaseStatement(db)
 		recordExpiredStatement(db, op)
-		overrule.RecordStatement(db)
+		recordWatchedStatement(db)
 		recordUnsentStatement(db)
 		recordHookError(db)
 		restoreCancelledContext(db)

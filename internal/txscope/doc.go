@@ -52,10 +52,11 @@
 //
 // The life of a call:
 //
-//   - enter.go decides where a call runs, before.go runs its WithBefore function, and scope.go its handler.
+//   - enter.go decides where a call runs, before.go runs its WithBefore function, and scope.go its handler. [Scope] lists its parts.
 //   - registry.go tracks the running handlers, their goroutines and their transactions, keys.go the idempotency keys that
 //     they hold, and reserved_conn.go the single connections that they use.
-//   - transient.go and expired.go keep a handler that ignored a transient error from committing.
+//   - findings.go gives package verdict its evidence. transient.go, expired.go and writes.go collect the failed statements, and
+//     watch.go those of a function outside a transaction.
 //   - cancelled_rollback.go rolls back a transaction on the handler's tx whose context the handler has cancelled.
 //   - lock.go holds the application's mutexes until the transaction ends, and reports the locks that can hang a handler
 //     or lose its updates.
@@ -65,6 +66,6 @@
 //
 // # Imports
 //
-// The package may import GORM, its own subpackages, sharedtx, goroutine, store, mocked, logline and the packages in sqlconn,
-// but not the root package or the store of a particular database.
+// The package may import GORM, its own subpackages, sharedtx, goroutine, store, mocked, verdict, logline and the packages
+// in sqlconn, but not the root package or the store of a particular database.
 package txscope

@@ -9,6 +9,9 @@ import (
 	"testing"
 
 	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // lookupHook is a context that calls a function before each lookup of its scope.
@@ -37,7 +40,9 @@ func startHandler(t *testing.T) (ctx context.Context, end func()) {
 	stop := make(chan struct{})
 	result := make(chan error)
 	go func() {
-		result <- new(Scope).RunBefore(context.Background(), func(ctx context.Context) error {
+		s := new(Scope)
+		s.RejectionError = func(store.Key, string, string, string) error { return verdict.ErrRefused }
+		result <- s.RunBefore(context.Background(), func(ctx context.Context) error {
 			started <- ctx
 			<-stop
 			return nil
@@ -45,8 +50,8 @@ func startHandler(t *testing.T) (ctx context.Context, end func()) {
 	}()
 	return <-started, sync.OnceFunc(func() {
 		close(stop)
-		if err := <-result; err != nil {
-			t.Errorf("RunBefore: got %v, want nil", err)
+		if err := <-result; err != nil && !errors.Is(err, verdict.ErrRefused) {
+			t.Errorf("RunBefore: got %v, want nil, or ErrRefused after a foreign call", err)
 		}
 	})
 }
@@ -71,11 +76,11 @@ func TestEnterOnAnotherPoolWhileHandlerEnds(t *testing.T) {
 		var s Scope
 		err := s.Enter(db)
 		endHandler()
-		if errors.As(err, new(*ForeignCallError)) {
+		if errors.Is(err, verdict.ErrRefused) {
 			continue
 		}
 		if err != nil {
-			t.Fatalf("handler ends at lookup %d: Enter: got %v, want nil or a ForeignCallError", endAtLookup, err)
+			t.Fatalf("handler ends at lookup %d: Enter: got %v, want nil or ErrRefused", endAtLookup, err)
 		}
 		if s.Parent != nil {
 			t.Errorf("handler ends at lookup %d: got a joined call, want a standalone one", endAtLookup)

@@ -23,7 +23,7 @@ import (
 // Warnings remembers what has been logged. The zero value is ready to use.
 type Warnings struct{ topics sync.Map }
 
-// First reports whether this is the first warning about a topic, which is a fixed text, a constraint or a line of the program.
+// First reports whether this is the first warning about a topic, which is a fixed text, a name or a line of the program.
 func (w *Warnings) First(topic string) bool {
 	_, logged := w.topics.LoadOrStore(topic, true)
 	return !logged
@@ -72,10 +72,10 @@ func recordEscape(db *gorm.DB, op operation) {
 	line := gormconn.CallLine(gormconn.Callers())
 	onThisGoroutine := anyRunningScope()
 	for _, s := range handlers {
-		s.escapedWrites.add(line)
+		s.findings.escapedWrites.add(line)
 		sentByHandler := s == onThisGoroutine && s.Tx != nil
 		if sentByHandler || s.rolledBack.Load() { // The handler may have ended in the meantime.
-			logEscapedWrite(Detach(s.callerCtx), s.Logger, s.Warnings, s.Key.Key, line)
+			logEscapedWrite(Detach(s.caller.ctx), s.Logger, s.Warnings, s.Key.Key, line)
 		}
 	}
 	if isOrphan {
@@ -99,16 +99,16 @@ func contextOnlyHandlersOf(ctx context.Context) []*Scope {
 // propagateEscapedWrites passes the writes of a successful handler to the enclosing one, which may still fail.
 func (s *Scope) propagateEscapedWrites() {
 	if outer := s.Outer(); outer != nil {
-		for _, line := range s.escapedWrites.all() {
-			outer.escapedWrites.add(line)
+		for _, line := range s.findings.escapedWrites.all() {
+			outer.findings.escapedWrites.add(line)
 		}
 	}
 }
 
 // logEscapedWrites is called when the handler has been rolled back.
 func (s *Scope) logEscapedWrites() {
-	for _, line := range s.escapedWrites.all() {
-		logEscapedWrite(Detach(s.callerCtx), s.Logger, s.Warnings, s.Key.Key, line)
+	for _, line := range s.findings.escapedWrites.all() {
+		logEscapedWrite(Detach(s.caller.ctx), s.Logger, s.Warnings, s.Key.Key, line)
 	}
 }
 
@@ -134,7 +134,7 @@ func warnOfAmbiguousWrite(db *gorm.DB, op operation) {
 	}
 	line := gormconn.CallLine(gormconn.Callers())
 	if s.Warnings.First("ambiguous write") && s.Warnings.First(line) {
-		logline.Warnf(Detach(s.callerCtx), s.Logger, "idempotency: the write at %s runs outside the transaction of %v, because its context has values "+
+		logline.Warnf(Detach(s.caller.ctx), s.Logger, "idempotency: the write at %s runs outside the transaction of %v, because its context has values "+
 			"and the delivery's has none; give it the handler's context, tx.Statement.Context, "+
 			"or pass the caller's context to the delivery with db.WithContext", line, s.Key.Key)
 	}

@@ -8,7 +8,6 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/overrule"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
@@ -24,7 +23,7 @@ import (
 // Otherwise the handler cancelled the write itself, and would do so in every delivery.
 func (s *Scope) WriteExpired(err error, callers []uintptr) {
 	if s.CallerEnded() || errors.Is(err, context.DeadlineExceeded) {
-		s.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
+		s.findings.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
 	}
 }
 
@@ -68,7 +67,7 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 // RecordFailedCall must be called if a call of the library on db has failed. If it comes from a handler, and has exceeded its
 // deadline, it counts like a read that has.
 func RecordFailedCall(db *gorm.DB) {
-	overrule.RecordFailedCall(db.Statement.Context)
+	recordWatchedCall(db.Statement.Context)
 	if Idle() || !exceededDeadline(db.Statement.Context) {
 		return
 	}
@@ -84,9 +83,9 @@ func (s *Scope) DeadlineExceeded() { s.recordTimedOutRead(sharedtx.Statement{}) 
 // later statement counts as its retry.
 func (s *Scope) recordTimedOutRead(statement sharedtx.Statement) {
 	for scope := s; scope != nil; scope = scope.Outer() {
-		scope.failed.add(failedStatement{
+		scope.findings.failed.add(failedStatement{
 			query:    statement.Query,
-			identity: overrule.Identity(statement.Query, statement.Args, scope.started),
+			identity: identityOf(statement.Query, statement.Args, scope.started),
 			err:      context.DeadlineExceeded,
 
 			interruptedRead: true,
@@ -132,7 +131,7 @@ func (s *Scope) recordBegin(tx *sql.Tx) {
 	}
 	site := gormconn.CallLine(gormconn.Callers())
 	subtx := sharedtx.SubtxOf(tx)
-	s.failed.update(func(failed *failedStatement) {
+	s.findings.failed.update(func(failed *failedStatement) {
 		if failed.site == site {
 			failed.restarted = true
 			failed.retryTx = subtx
@@ -150,7 +149,7 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 	if !s.hasExpiredWrites() {
 		return
 	}
-	syntax := s.Dialect.Syntax()
+	syntax := s.Store.Syntax()
 	if syntax.IsSavepoint(statement.Query) {
 		s.recordBegin(nil)
 		return
@@ -159,7 +158,7 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 		return
 	}
 	lines := gormconn.CallLines(gormconn.Callers())
-	s.failed.remove(func(failed failedStatement) bool {
+	s.findings.failed.remove(func(failed failedStatement) bool {
 		depth := slices.Index(lines, failed.site)
 		atSameLine := depth == 0
 		inRetriedFunction := failed.restarted && depth > 0
@@ -171,5 +170,5 @@ func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
 // hasExpiredWrites reports whether there are expired writes that a retry could replace.
 func (s *Scope) hasExpiredWrites() bool {
 	hasSite := func(failed failedStatement) bool { return failed.site != "" }
-	return !s.MultipleEvents && s.failed.find(hasSite) != nil
+	return !s.MultipleEvents && s.findings.failed.find(hasSite) != nil
 }

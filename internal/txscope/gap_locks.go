@@ -43,7 +43,7 @@ func (s *Scope) checkGapLocks(ctx context.Context, server store.GapLocks, query 
 		return s.checkLockingRead(ctx, server, query)
 	}
 	if sqltext.IsInsert(query) {
-		return s.checkInsert(ctx, server, s.searches.takeWrites(tableKey(query)))
+		return s.checkInsert(ctx, server, s.isolation.searches.takeWrites(tableKey(query)))
 	}
 	return nil
 }
@@ -59,7 +59,7 @@ func (s *Scope) checkLockingRead(ctx context.Context, server store.GapLocks, que
 	if !byKey {
 		return s.refuseIsolation("makes a locking read at " + callLine() + " that is not for one row by its key" + needsGapLocks)
 	}
-	s.searches.addKeyLock(query, callLine())
+	s.isolation.searches.addKeyLock(query, callLine())
 	return nil
 }
 
@@ -116,11 +116,11 @@ func (s *Scope) searchesByKey(ctx context.Context, server store.GapLocks, query 
 // recordSearch is called for a handler's statement that has succeeded.
 func (s *Scope) recordSearch(statement sharedtx.Statement) {
 	outermost := s.outermost()
-	_, hasGapLocks := s.Dialect.(store.GapLocks)
+	_, hasGapLocks := s.Store.(store.GapLocks)
 	if !hasGapLocks || !outermost.GuardsIsolation || s.isLibraryWrite(statement.Query) {
 		return
 	}
-	all := &outermost.searches
+	all := &outermost.isolation.searches
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	all.wrote = all.wrote || s.changedRows(statement)
@@ -135,7 +135,7 @@ func (s *Scope) recordSearch(statement sharedtx.Statement) {
 // refuseMissedLock is called if the handler is about to commit. A lock by key that has returned no row relies on a gap lock, but
 // only if the handler writes. It may otherwise just report that the row does not exist.
 func (s *Scope) refuseMissedLock() error {
-	if line := s.searches.missedLockOfWriter(); line != "" {
+	if line := s.isolation.searches.missedLockOfWriter(); line != "" {
 		return s.refuseIsolation("writes, and has a locking read at " + line + " that returned no row" + needsGapLocks)
 	}
 	return nil

@@ -48,23 +48,6 @@ func (s *Scope) isGuess(ctx context.Context) bool {
 	return marked || !slices.ContainsFunc(s.callerLineages(), lineage.Of(originalContext(ctx)).InRequestOf)
 }
 
-// endsSoon waits briefly for the handler to return. If it does, endsSoon also waits for its transaction to end, and returns true.
-// Once a call has waited in vain, the later ones do not wait, because a handler may have many of them.
-func (s *Scope) endsSoon() bool {
-	if !s.Returned() && !s.outlastedGuess.Load() {
-		select {
-		case <-s.ended:
-		case <-time.After(guessWait):
-		}
-	}
-	if !s.Returned() {
-		s.outlastedGuess.Store(true)
-		return false
-	}
-	<-s.ended
-	return true
-}
-
 // CheckSender implements sharedtx.Supervisor.
 func (s *Scope) CheckSender(ctx context.Context, query string) error {
 	switch {
@@ -77,11 +60,6 @@ func (s *Scope) CheckSender(ctx context.Context, query string) error {
 	default:
 		return s.Reject(string(opRaw), sqltext.WrittenTable(query), reasonGuess)
 	}
-}
-
-// isPlainRead reports whether query changes nothing. It is empty for a call that has no SQL, such as Begin.
-func (s *Scope) isPlainRead(query string) bool {
-	return query != "" && s.Dialect.Syntax().ChangesNothing(query)
 }
 
 // routeGuess is runInHandlerTx for a statement that only a guess links to the handler.

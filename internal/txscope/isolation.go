@@ -16,6 +16,13 @@ import (
 //     wait for a lock, it would not see what the lock's holder has written.
 //   - On MySQL, a handler runs at READ COMMITTED for the same reason. It therefore lacks gap locks: see gap_locks.go.
 
+// isolationGuard is the state of those checks.
+type isolationGuard struct {
+	// refusal is the error of the first statement that needs a chosen level.
+	refusal  firstError
+	searches searches
+}
+
 // CheckStatement implements sharedtx.Supervisor.
 func (s *Scope) CheckStatement(ctx context.Context, query string) error {
 	outermost := s.outermost()
@@ -23,7 +30,7 @@ func (s *Scope) CheckStatement(ctx context.Context, query string) error {
 	if isClaim || !outermost.GuardsIsolation {
 		return nil
 	}
-	if server, hasGapLocks := s.Dialect.(store.GapLocks); hasGapLocks {
+	if server, hasGapLocks := s.Store.(store.GapLocks); hasGapLocks {
 		return outermost.checkGapLocks(ctx, server, query)
 	}
 	return outermost.checkSnapshot(ctx, query)
@@ -31,7 +38,7 @@ func (s *Scope) CheckStatement(ctx context.Context, query string) error {
 
 // checkSnapshot refuses a statement that takes a lock, or runs under a mutex, at REPEATABLE READ.
 func (s *Scope) checkSnapshot(ctx context.Context, query string) error {
-	usesLock := s.criticalSections.Load() > 0 || sqltext.TakesLock(query)
+	usesLock := s.locks.criticalSections.Load() > 0 || sqltext.TakesLock(query)
 	if !usesLock || s.isLibraryWrite(query) {
 		return nil
 	}
@@ -43,30 +50,11 @@ func (s *Scope) checkSnapshot(ctx context.Context, query string) error {
 		"it would not see what the lock's previous holder has written")
 }
 
-// isLibraryWrite reports whether query writes to the table of the keys or of the inbox. Such statements work at any level.
-func (s *Scope) isLibraryWrite(query string) bool {
-	var keys store.Table
-	keys.Schema, keys.Name = splitTable(s.Key.Table)
-	table := sqltext.WrittenTable(query)
-	return table == s.Key.Table || table == keys.Inbox().String()
-}
-
 // refuseIsolation fails the delivery of an outermost handler, which does what cause says.
 func (s *Scope) refuseIsolation(cause string) error {
-	err := s.Owner.IsolationError(fmt.Sprintf("the handler of %v %s", s.Key.Key, cause))
-	s.isolationRefusal.CompareAndSwap(nil, &err)
+	err := s.IsolationError(fmt.Sprintf("the handler of %v %s", s.Key.Key, cause))
+	s.isolation.refusal.record(err)
 	return err
-}
-
-// IsolationRefusal returns the error of the first statement in the transaction that needs a choice of isolation level, or nil.
-func (s *Scope) IsolationRefusal() error {
-	if s.Subtx == nil {
-		return nil
-	}
-	if refusal := s.outermost().isolationRefusal.Load(); refusal != nil {
-		return *refusal
-	}
-	return nil
 }
 
 // callLine returns the application's line that has sent the current statement.

@@ -42,7 +42,7 @@ func (s *Scope) failOnLaterRollback() {
 
 // RejectLateWrite implements sharedtx.Supervisor.
 func (s *Scope) RejectLateWrite(query string) error {
-	return s.Owner.RejectionError(string(opRaw), sqltext.WrittenTable(query), reasonLateWrite)
+	return s.RejectionError(s.Key.Key, string(opRaw), sqltext.WrittenTable(query), reasonLateWrite)
 }
 
 // RejectLate returns err if db comes from a handler that has failed, and nil otherwise. subtx is the result of Find for

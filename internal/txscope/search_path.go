@@ -2,6 +2,7 @@ package txscope
 
 import (
 	"fmt"
+	"sync/atomic"
 
 	"gorm.io/gorm"
 
@@ -20,6 +21,14 @@ import (
 const reasonKeyTableMoved = "an earlier handler in this transaction changed search_path, so the table's name no longer refers to " +
 	"the same idempotency keys table; include the schema in Config.Table, or restore the path before that handler returns"
 
+// keyTable is what a handler has done to the name of the key table.
+type keyTable struct {
+	// original is the OID of the table before the handler changed the search path.
+	original atomic.Pointer[string]
+	// movedByInnerCall reports that a handler nested in this one has left the search path on another key table.
+	movedByInnerCall atomic.Bool
+}
+
 // keyTableOID returns an expression for the table that a parameter names. It is 'none' if there is no such table.
 func keyTableOID(placeholder string) string {
 	return "coalesce(CAST(CAST(to_regclass(" + placeholder + ") AS oid) AS text), 'none')"
@@ -31,33 +40,33 @@ var movedKeyTables poolmap.Map[bool]
 
 // saveKeyTable is called before db runs a statement that changes the search path for the transaction.
 func (s *Scope) saveKeyTable(db *gorm.DB) {
-	if s.Parent == nil || s.originalKeyTable.Load() != nil || mocked.Is(s.Database()) {
+	if s.Parent == nil || s.keyTable.original.Load() != nil || mocked.Is(s.Database()) {
 		return
 	}
 	var oid string
 	// Only a mock or a broken transaction fails this query, and the handler's own statement then reports the latter.
 	if newStatement(db).Raw("SELECT "+keyTableOID("?"), store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
-		s.originalKeyTable.CompareAndSwap(nil, &oid)
+		s.keyTable.original.CompareAndSwap(nil, &oid)
 	}
 }
 
 // recordMovedKeyTable is called when the handler has succeeded. If it has left another table, or none, under the name
 // of the key table, that is recorded for [Scope.CheckKeyTable].
 func (s *Scope) recordMovedKeyTable() error {
-	original := s.originalKeyTable.Load()
+	original := s.keyTable.original.Load()
 	if original == nil {
 		return nil
 	}
 	query := "SELECT set_config('idempotency.moved_key_table', oid, true) FROM (SELECT " + keyTableOID("?") + " AS oid) AS t WHERE oid <> ?"
 	result := newStatement(s.Tx).Exec(query, store.QuoteName(s.Key.Table), *original)
-	if result.Error != nil && !s.Dialect.IsTxAborted(result.Error) { // The commit explains an aborted transaction.
+	if result.Error != nil && !s.Store.IsTxAborted(result.Error) { // The commit explains an aborted transaction.
 		return fmt.Errorf("idempotency: check the search path: %w", result.Error)
 	}
 	if result.RowsAffected == 0 {
 		return nil
 	}
 	for outer := s.Outer(); outer != nil; outer = outer.Outer() {
-		outer.innerMovedKeyTable.Store(true)
+		outer.keyTable.movedByInnerCall.Store(true)
 	}
 	if pool := s.Database(); gormconn.CheckComparable(pool) == nil {
 		movedKeyTables.Swap(pool, true)
@@ -89,7 +98,7 @@ func (s *Scope) CheckKeyTable(db *gorm.DB) error {
 // that handler's inner calls count: its own call has been checked, and a switch that it makes itself is intended.
 func (s *Scope) mayFollowMove(pool gorm.ConnPool) bool {
 	if enclosing := OwnerOf(s.Parent); enclosing != nil {
-		return enclosing.innerMovedKeyTable.Load()
+		return enclosing.keyTable.movedByInnerCall.Load()
 	}
 	if gormconn.CheckComparable(pool) != nil {
 		return false

@@ -5,7 +5,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/gorm-idempotency/idempotency/internal/overrule"
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -42,13 +41,13 @@ type failedStatement struct {
 // recordFailure records a statement's error with this handler and the enclosing ones, if a redelivery may succeed. It
 // passes the other errors to recordFailedWrite.
 func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
-	transient := s.Dialect.IsTransient(err)
-	if !transient && !s.Dialect.IsInterrupted(err) {
+	transient := s.Store.IsTransient(err)
+	if !transient && !s.Store.IsInterrupted(err) {
 		s.recordFailedWrite(statement, err)
 		return
 	}
-	interruptedRead := !transient && s.Dialect.Syntax().IsRead(statement.Query)
-	lockTimeout := s.Dialect.IsLockTimeout(err)
+	interruptedRead := !transient && s.Store.Syntax().IsRead(statement.Query)
+	lockTimeout := s.Store.IsLockTimeout(err)
 	first := s
 	if s.Tx == nil { // The statement is the claim of a joined call.
 		if lockTimeout { // The call reports ErrInFlight.
@@ -57,9 +56,9 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 		first = s.Outer()
 	}
 	for scope := first; scope != nil; scope = scope.Outer() {
-		scope.failed.add(failedStatement{
+		scope.findings.failed.add(failedStatement{
 			query:    statement.Query,
-			identity: overrule.Identity(statement.Query, statement.Args, scope.started),
+			identity: identityOf(statement.Query, statement.Args, scope.started),
 			err:      errtree.Unhide(err),
 			bytes:    sizeOf(statement),
 			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
@@ -78,11 +77,11 @@ func (s *Scope) recordSuccess(statement sharedtx.Statement) {
 	s.forgetExpiredWrites(statement)
 	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
 	for scope := s; scope != nil; scope = scope.Outer() {
-		if scope.MultipleEvents || scope.failed.find(sameQuery) == nil {
+		if scope.MultipleEvents || scope.findings.failed.find(sameQuery) == nil {
 			continue
 		}
-		retried := overrule.Identity(statement.Query, statement.Args, scope.started)
-		scope.failed.remove(func(failed failedStatement) bool {
+		retried := identityOf(statement.Query, statement.Args, scope.started)
+		scope.findings.failed.remove(func(failed failedStatement) bool {
 			return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
 		})
 	}
@@ -93,38 +92,30 @@ func (s *Scope) TransientError() error {
 	if err := s.Subtx.Transaction().LockCycleError(); err != nil {
 		return err
 	}
-	return s.failed.find(func(failed failedStatement) bool { return s.Dialect.IsTransient(failed.err) })
-}
-
-// UnretriedError returns the error that keeps the delivery from committing even if the handler returns nil, if any.
-func (s *Scope) UnretriedError() error {
-	return s.failed.find(func(failed failedStatement) bool { return !failed.probe && !failed.interruptedRead })
-}
-
-// TemporaryError is like UnretriedError, but also returns the error of a read that timed out, and of a cycle of locks.
-func (s *Scope) TemporaryError() error {
-	if s.Subtx != nil && s.Subtx.Transaction().LockCycleError() != nil {
-		return store.ErrLockCycle
-	}
-	return s.failed.find(func(failed failedStatement) bool { return !failed.probe })
-}
-
-// LostConnectionDuring reports whether the handler lost its connection during a statement of at least this size.
-func (s *Scope) LostConnectionDuring(bytes int) bool {
-	return s.failed.find(func(failed failedStatement) bool {
-		return failed.bytes >= bytes && !s.Dialect.IsFromServer(failed.err)
-	}) != nil
+	return s.findings.failed.find(func(failed failedStatement) bool { return s.Store.IsTransient(failed.err) })
 }
 
 // sizeOf returns the approximate number of bytes that a statement sends.
 func sizeOf(statement sharedtx.Statement) int {
 	size := len(statement.Query)
 	for _, arg := range statement.Args {
-		if text, isText := overrule.Snapshot(arg).(string); isText {
+		if text, isText := valueOf(arg).(string); isText {
 			size += len(text)
 		}
 	}
 	return size
+}
+
+// largestLost returns the size of the largest statement whose error has not come from the server.
+func (f *failedStatements) largestLost(database store.Dialect) (bytes int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, failed := range f.list {
+		if !database.IsFromServer(failed.err) {
+			bytes = max(bytes, failed.bytes)
+		}
+	}
+	return bytes
 }
 
 func (f *failedStatements) add(failed failedStatement) {

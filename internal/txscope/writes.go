@@ -13,6 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // This file keeps two lists of a handler's writes: those that a commit would lack, and those that a rollback would discard. The
@@ -52,28 +53,21 @@ func (l *writeList) first() (entry write, found bool) {
 	return *l.entries[index], true
 }
 
-// FailedWrite describes the handler's first write that has failed unexpectedly, unless it has rolled back to a savepoint before
-// that write. It returns "" if there is none. [Scope.UnretriedError] has the transient failures.
-func (s *Scope) FailedWrite() string {
-	failed, _ := s.failedWrites.first()
-	return failed.description
-}
-
 // recordFailedWrite is called for a statement whose error is not transient. query is empty if GORM has not built a write.
 //
 // The rollback of a store's own transaction is no recovery. GORM does that after every failed Create, and a store that rolls
 // back expects its caller to return the error.
 func (s *Scope) recordFailedWrite(statement sharedtx.Statement, err error) {
 	isClaim := s.Tx == nil
-	followsFailure := s.Dialect.IsTxAborted(err) || errors.Is(err, sql.ErrTxDone) || errors.Is(err, gorm.ErrInvalidTransaction)
+	followsFailure := s.Store.IsTxAborted(err) || errors.Is(err, sql.ErrTxDone) || errors.Is(err, gorm.ErrInvalidTransaction)
 	if isClaim || followsFailure || s.isExpiry(err) || !s.mayWrite(statement.Query) {
 		return
 	}
-	description := s.Owner.DescribeFailedWrite(statement.Query, err)
+	description := verdict.DescribeFailedWrite(s.Store, statement.Query, err)
 	if description == "" {
 		return
 	}
-	remove := s.failedWrites.add(write{description: description + " at " + callLine()})
+	remove := s.findings.failedWrites.add(write{description: description + " at " + callLine()})
 	onRecovery(s.Subtx, remove)
 	if statement.Subtx != nil && statement.Subtx != s.Subtx {
 		onRecovery(statement.Subtx, remove)
@@ -83,20 +77,6 @@ func (s *Scope) recordFailedWrite(statement sharedtx.Statement, err error) {
 // isExpiry reports whether an error is the end of a context that a redelivery would not meet again. See expired.go.
 func (s *Scope) isExpiry(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || (errors.Is(err, context.Canceled) && s.CallerEnded())
-}
-
-// mayWrite is also true for a SELECT that calls an unknown function, except on SQLite, which has no stored functions.
-func (s *Scope) mayWrite(query string) bool {
-	syntax := s.Dialect.Syntax()
-	switch {
-	case query == "":
-		return true
-	case syntax.IsSavepoint(query):
-		return false
-	case s.LocksDatabase:
-		return !syntax.IsRead(query)
-	}
-	return !syntax.ChangesNothing(query)
 }
 
 // onRecovery calls fn if the application rolls subtx back to a savepoint that exists now. The savepoint of CreateInBatches is
@@ -114,14 +94,13 @@ func onRecovery(subtx *sharedtx.Subtx, fn func()) {
 }
 
 // WatchWrites returns a function for a handler that denies its caller. That function returns an error if the rollback would
-// discard a write that the handler has made since this call, and nil otherwise. The HTTP middleware and the gRPC module find the
-// method on the handler's context, by its name and signature.
+// discard a write that the handler has made since this call, and nil otherwise.
 func (s *Scope) WatchWrites() (checkDenial func() error) {
 	writes := new(writeList)
-	s.keptWrites.Store(writes)
+	s.findings.keptWrites.Store(writes)
 	return func() error {
 		if kept, found := writes.first(); found {
-			return s.Owner.DenialError(sqltext.WrittenTable(kept.query))
+			return verdict.DeniedAfterWriteError{Table: sqltext.WrittenTable(kept.query)}
 		}
 		return nil
 	}
@@ -130,17 +109,10 @@ func (s *Scope) WatchWrites() (checkDenial func() error) {
 // recordKeptWrite is called for a handler's statement that has succeeded. An inner call's key is no write of the application.
 func (s *Scope) recordKeptWrite(statement sharedtx.Statement) {
 	for scope := s; scope != nil; scope = scope.Outer() {
-		writes := scope.keptWrites.Load()
+		writes := scope.findings.keptWrites.Load()
 		if writes != nil && s.changedRows(statement) && sqltext.WrittenTable(statement.Query) != s.Key.Table {
 			remove := writes.add(write{query: statement.Query})
 			cmp.Or(statement.Subtx, s.Subtx).OnRollback(remove)
 		}
 	}
-}
-
-// changedRows reports whether a statement that has succeeded evidently inserts, updates or deletes, and may have found a row.
-func (s *Scope) changedRows(statement sharedtx.Statement) bool {
-	syntax := s.Dialect.Syntax()
-	foundNothing := statement.NoRows && syntax.CountsItsRows(statement.Query)
-	return syntax.ModifiesRows(statement.Query) && !foundNothing
 }

@@ -4,7 +4,7 @@ package main
 var recoveryMutants = []mutant{
 	{
 		name:  "inbox-attempt-is-also-a-failure",
-		file:  "report.go",
+		file:  "failures.go",
 		old:   " || failurelog.IsOmitted(r.ctx, key)",
 		new:   "",
 		pkg:   "tests/triage",
@@ -68,7 +68,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "failure-has-the-start-of-its-call",
-		file:  "report.go",
+		file:  "failures.go",
 		old:   "at := time.Now()",
 		new:   "at := r.began.In(time.Local)", // In keeps the import of package time in use.
 		pkg:   "tests/triage",

@@ -85,7 +85,7 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "dialect-transaction-control-is-ignored",
 		file:  "internal/txscope/reject.go",
-		old:   "s.Dialect.TxControl(query)",
+		old:   "s.Store.TxControl(query)",
 		new:   "sqltext.EndsTransaction(query)",
 		pkg:   "tests/stores",
 		tests: []string{"TestStatementsThatCommitAreRejected"},

@@ -109,7 +109,7 @@ var webhookMutants = []mutant{
 	{
 		name:  "mismatch-of-an-earlier-key-is-ignored",
 		file:  "webhook/delivery.go",
-		old:   "l.earlierIDShared && errors.Is",
+		old:   "e.earlierIDShared && errors.Is",
 		new:   "errors.Is",
 		pkg:   "tests/webhook",
 		tests: []string{"TestKeysOfEarlierVersionAreReplayed"},
@@ -117,8 +117,8 @@ var webhookMutants = []mutant{
 	{
 		name:      "earlier-id-takes-the-snapshot",
 		file:      "webhook/delivery.go",
-		old:       "if l.reported {",
-		new:       "if false {",
+		old:       "if !lookup.Done {",
+		new:       "if true {",
 		pkg:       "tests/transactions",
 		tests:     []string{"TestRowLockIsEnoughAtRepeatableRead"},
 		databases: "mysql",

@@ -77,13 +77,16 @@ var observer func(db *gorm.DB, keys store.Store)
 // Observe sets the function that [Register] calls for a mock. It may be called only during package initialization.
 func Observe(fn func(db *gorm.DB, keys store.Store)) { observer = fn }
 
+// Adaptable is implemented by a store that must know that it has a mock.
+type Adaptable interface{ AdaptToMock() }
+
 // Register is called for each handle that a plugin is registered on, with the plugin's store for it. If the handle uses
 // a mock, Register reports that to the store, and to gormtest, which cannot otherwise learn the dialect of a mock.
 func Register(db *gorm.DB, keys store.Store) {
 	if !Is(db.ConnPool) {
 		return
 	}
-	if adaptable, ok := keys.(interface{ AdaptToMock() }); ok {
+	if adaptable, ok := keys.(Adaptable); ok {
 		adaptable.AdaptToMock()
 	}
 	if observer != nil {

@@ -1,4 +1,4 @@
-package idempotency
+package verdict
 
 import (
 	"errors"
@@ -8,22 +8,18 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"gorm.io/gorm"
-
-	"github.com/gorm-idempotency/idempotency/internal/delivery"
-	"github.com/gorm-idempotency/idempotency/internal/logline"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
-	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
 // ErrSkip both rolls a delivery back and acknowledges it. This file keeps it from doing that to anything but the event
 // that was skipped.
 
-var errSkipDiscardsEvents = errors.New("idempotency: the handler returned ErrSkip after an inner call did, " +
+// ErrSkipDiscardsEvents replaces a skip that would acknowledge the events of inner calls.
+var ErrSkipDiscardsEvents = errors.New("idempotency: the handler returned ErrSkip after an inner call did, " +
 	"which rolled back other events that had succeeded; continue with the next event when an inner call returns ErrSkip")
 
-// isSkip reports whether err is ErrSkip, and is not joined with a failure.
-func isSkip(err error) bool { return errors.Is(err, ErrSkip) && len(failuresBesideSkip(err)) == 0 }
+// IsSkip reports whether err is ErrSkip, and is not joined with a failure.
+func IsSkip(err error) bool { return errors.Is(err, ErrSkip) && len(failuresBesideSkip(err)) == 0 }
 
 // failuresBesideSkip returns the errors that err joins with ErrSkip, or err itself if it has no ErrSkip.
 func failuresBesideSkip(err error) []error {
@@ -48,9 +44,9 @@ func failuresBesideSkip(err error) []error {
 // whereas errors.Join lists independent ones.
 var formattedErrorsType = reflect.TypeOf(fmt.Errorf("%w: %w", ErrSkip, ErrSkip))
 
-// innerCalls is what happened to the calls that joined a handler's transaction. They return their handlers' errors
+// InnerCalls is what happened to the calls that joined a handler's transaction. They return their handlers' errors
 // unchanged, so the value of an ErrSkip does not tell which call it came from.
-type innerCalls struct {
+type InnerCalls struct {
 	skipped atomic.Bool
 
 	// executed stays set after a rollback to a savepoint, because the skip may have caused that rollback.
@@ -61,9 +57,25 @@ type innerCalls struct {
 	returned []error
 }
 
+// RecordExecuted is called when an inner call has processed its event.
+func (inner *InnerCalls) RecordExecuted() { inner.executed.Store(true) }
+
+// RecordError is called with each error of an inner call.
+func (inner *InnerCalls) RecordError(err error) {
+	inner.mu.Lock()
+	defer inner.mu.Unlock()
+	inner.returned = append(inner.returned, err)
+}
+
+// RecordSkipped is called when an inner call's handler has skipped its event.
+func (inner *InnerCalls) RecordSkipped() { inner.skipped.Store(true) }
+
+// Skipped reports whether an inner call's handler has skipped its event.
+func (inner *InnerCalls) Skipped() bool { return inner.skipped.Load() }
+
 // failuresIn returns the inner calls' failures that err wraps. They are not the reasons of a skip, although a loop that
 // collects its errors with fmt.Errorf makes them look so.
-func (inner *innerCalls) failuresIn(err error) []error {
+func (inner *InnerCalls) failuresIn(err error) []error {
 	if inner.hasReturned(err) {
 		return failuresBesideSkip(err)
 	}
@@ -76,7 +88,7 @@ func (inner *innerCalls) failuresIn(err error) []error {
 
 // hasReturned reports whether a call has returned err itself. If err is not comparable, such as a slice of validation
 // errors, any error of its type counts.
-func (inner *innerCalls) hasReturned(err error) bool {
+func (inner *InnerCalls) hasReturned(err error) bool {
 	inner.mu.Lock()
 	defer inner.mu.Unlock()
 	if reflect.ValueOf(err).Comparable() {
@@ -85,78 +97,35 @@ func (inner *innerCalls) hasReturned(err error) bool {
 	return slices.ContainsFunc(inner.returned, func(other error) bool { return reflect.TypeOf(other) == reflect.TypeOf(err) })
 }
 
-// reportToEnclosingCall records the result of a joined call with the handler that made it, if there is one.
-func (c *call) reportToEnclosingCall(result delivery.Result) {
-	enclosing := txscope.OwnerOf(c.scope.Parent)
-	if enclosing == nil {
-		return
-	}
-	inner := &enclosing.Owner.(*call).inner
-	switch {
-	case result.Outcome == delivery.Executed:
-		inner.executed.Store(true)
-	case isSkip(result.Err):
-		inner.skipped.Store(true)
-	}
-}
-
-// reportInnerError records the error of a call on db with the handler that made it, if there is one. It takes a handle
-// because a call with an invalid key never has a scope.
-func reportInnerError(db *gorm.DB, err error) {
-	if err == nil || txscope.Idle() {
-		return
-	}
-	if _, invalid := pluginOf(db); invalid != nil {
-		return
-	}
-	subtx, _ := txscope.Find(db)
-	enclosing := txscope.OwnerOf(subtx)
-	if enclosing == nil {
-		return
-	}
-	inner := &enclosing.Owner.(*call).inner
-	inner.mu.Lock()
-	defer inner.mu.Unlock()
-	inner.returned = append(inner.returned, err)
-}
-
 // overruleSkip returns the failure that replaces a handler's ErrSkip, if acknowledging the delivery would hide a failure or
 // lose other events. Otherwise it returns nil.
-func (c *call) overruleSkip(err error) error {
+func (inner *InnerCalls) overruleSkip(err error) error {
 	if !errors.Is(err, ErrSkip) {
 		return nil
 	}
-	if failures := failuresBesideSkip(err); len(failures) > 0 {
-		return &unskippedError{original: err, failures: failures}
+	if !IsSkip(err) {
+		return WithoutSkip(err)
 	}
-	if !c.inner.skipped.Load() {
+	if !inner.skipped.Load() {
 		return nil
 	}
-	if c.inner.executed.Load() {
-		return fmt.Errorf("%w: %w", errSkipDiscardsEvents, &unskippedError{original: err})
+	if inner.executed.Load() {
+		return fmt.Errorf("%w: %w", ErrSkipDiscardsEvents, &unskippedError{original: err})
 	}
-	if hidden := c.inner.failuresIn(err); len(hidden) > 0 {
+	if hidden := inner.failuresIn(err); len(hidden) > 0 {
 		return &unskippedError{original: err, failures: hidden}
 	}
-	c.warnOfInnerSkip()
 	return nil
 }
 
-// AcknowledgeInnerSkip implements txscope.Owner.
-func (c *call) AcknowledgeInnerSkip(skip error) bool {
-	return c.inner.skipped.Load() && c.Overrule(skip) == nil
+// WithoutSkip returns an error that no longer matches ErrSkip, but still matches everything else.
+func WithoutSkip(err error) error {
+	return &unskippedError{original: err, failures: failuresBesideSkip(err)}
 }
 
-func (c *call) warnOfInnerSkip() {
-	if c.plugin.warnings.First("inner skip") {
-		logline.Warnf(WithoutScope(c.ctx), c.db.Logger, "idempotency: the handler of %v returned ErrSkip after an inner call did, "+
-			"so the whole delivery is acknowledged, including any events that the handler has not reached; "+
-			"to skip one event, continue with the next when its call returns ErrSkip", c.scope.Key.Key)
-	}
-}
-
-// unskippedError is an error that no longer matches ErrSkip, but still matches everything else.
 type unskippedError struct {
+	Mark
+
 	original error
 
 	// failures are the errors that were joined with ErrSkip.

@@ -1,4 +1,5 @@
-package idempotency
+// Package exactjson decodes JSON without rounding integers. It imports only the standard library.
+package exactjson
 
 import (
 	"bytes"
@@ -12,9 +13,9 @@ import (
 // firstInexactInteger is where a float64 begins to lack the digits of some integers.
 const firstInexactInteger = 1 << 53
 
-// unmarshalExact is json.Unmarshal, except that it keeps the digits of a large integer in an any. UseNumber alone would turn
+// Unmarshal is json.Unmarshal, except that it keeps the digits of a large integer in an any. UseNumber alone would turn
 // every number there into a json.Number, for which an assertion of float64 fails.
-func unmarshalExact(text []byte, v any) error {
+func Unmarshal(text []byte, v any) error {
 	if !mayHaveLargeInteger(text) || !json.Valid(text) { // Unlike Unmarshal, a Decoder accepts text after the value.
 		return json.Unmarshal(text, v)
 	}

@@ -1,7 +1,6 @@
-package overrule
+package txscope
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -14,8 +13,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // watch has the failed statements of one call of Watch that have not been retried successfully.
@@ -23,10 +21,10 @@ type watch struct {
 	started time.Time
 
 	mu       sync.Mutex
-	failures []failure
+	failures []watchedStatement
 }
 
-type failure struct {
+type watchedStatement struct {
 	query    string
 	identity []any
 	err      error
@@ -46,17 +44,14 @@ func Watch(ctx context.Context, fn func(context.Context) error) error {
 	runningWatches.Add(1)
 	defer runningWatches.Add(-1)
 	err := fn(context.WithValue(ctx, watchKey{}, w))
-	if !IsFinal(err) {
+	if !verdict.IsFinal(err) {
 		return err
 	}
-	if cause := cmp.Or(ctx.Err(), w.temporaryError()); cause != nil {
-		return Because(cause, err)
-	}
-	return err
+	return verdict.Evidence{ContextErr: ctx.Err(), Temporary: w.temporaryError()}.ReviewOutside(err)
 }
 
-// RecordStatement must be called after each GORM statement.
-func RecordStatement(db *gorm.DB) {
+// recordWatchedStatement must be called after each GORM statement.
+func recordWatchedStatement(db *gorm.DB) {
 	ctx := db.Statement.Context
 	w := watchOf(ctx)
 	if w == nil || db.DryRun {
@@ -71,19 +66,19 @@ func RecordStatement(db *gorm.DB) {
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			err = ctx.Err()
 		}
-		w.add(failure{query: query, err: err}, db.Statement.Vars)
+		w.add(watchedStatement{query: query, err: err}, db.Statement.Vars)
 		return
 	}
 	w.forgetRetried(query, db.Statement.Vars)
 	if rows, isRows := db.Statement.Dest.(*sql.Rows); isRows {
-		w.add(failure{query: query, rows: rows}, db.Statement.Vars)
+		w.add(watchedStatement{query: query, rows: rows}, db.Statement.Vars)
 	}
 }
 
-// RecordFailedCall must be called if a call of the library with ctx has failed.
-func RecordFailedCall(ctx context.Context) {
+// recordWatchedCall must be called if a call of the library with ctx has failed.
+func recordWatchedCall(ctx context.Context) {
 	if w := watchOf(ctx); w != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		w.add(failure{err: ctx.Err()}, nil)
+		w.add(watchedStatement{err: ctx.Err()}, nil)
 	}
 }
 
@@ -96,15 +91,8 @@ func watchOf(ctx context.Context) *watch {
 	return w
 }
 
-// isTemporary tries each dialect, because the statement may be for another database than the event's.
-func isTemporary(err error) bool {
-	return errors.Is(err, context.DeadlineExceeded) || slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool {
-		return dialect.IsTransient(err) || dialect.IsInterrupted(err) || dialect.IsUnavailable(err)
-	})
-}
-
-func (w *watch) add(failed failure, args []any) {
-	failed.identity = Identity(failed.query, args, w.started)
+func (w *watch) add(failed watchedStatement, args []any) {
+	failed.identity = identityOf(failed.query, args, w.started)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.failures = append(w.failures, failed)
@@ -113,8 +101,8 @@ func (w *watch) add(failed failure, args []any) {
 func (w *watch) forgetRetried(query string, args []any) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.failures = slices.DeleteFunc(w.failures, func(failed failure) bool {
-		return query != "" && failed.query == query && reflect.DeepEqual(failed.identity, Identity(query, args, w.started))
+	w.failures = slices.DeleteFunc(w.failures, func(failed watchedStatement) bool {
+		return query != "" && failed.query == query && reflect.DeepEqual(failed.identity, identityOf(query, args, w.started))
 	})
 }
 
@@ -126,7 +114,7 @@ func (w *watch) temporaryError() error {
 		if failed.rows != nil {
 			err = failed.rows.Err()
 		}
-		if isTemporary(err) && !sqltext.IsLockProbe(failed.query) {
+		if verdict.IsTemporaryOutside(err) && !sqltext.IsLockProbe(failed.query) {
 			return err
 		}
 	}

@@ -1,4 +1,4 @@
-package idempotency
+package verdict
 
 import (
 	"context"
@@ -18,7 +18,7 @@ import (
 //
 //   - The error is a violation of a constraint or a trigger's rule, which handlers use to make decisions.
 //   - The handler has rolled back to a savepoint before the write. See internal/txscope/writes.go.
-//   - The response tells the sender that its event was rejected: see checkResponse.
+//   - The response tells the sender that its event was rejected: see Evidence.CheckResponse.
 
 // expectedWriteErrors are the errors of GORM that a handler may ignore.
 var expectedWriteErrors = []error{
@@ -32,13 +32,12 @@ var expectedWriteErrors = []error{
 	gorm.ErrMissingWhereClause,
 }
 
-// DescribeFailedWrite implements txscope.Owner.
-func (c *call) DescribeFailedWrite(query string, err error) string {
-	matches := func(target error) bool { return errors.Is(err, target) }
-	if c.store.IsViolation(err) || slices.ContainsFunc(expectedWriteErrors, matches) {
+// DescribeFailedWrite returns a text without any value, or "" if a handler may ignore that error of a write.
+func DescribeFailedWrite(keys store.Store, query string, err error) string {
+	if keys.IsViolation(err) || isAny(err, expectedWriteErrors) {
 		return ""
 	}
-	reason := c.writeErrorReason(err)
+	reason := writeErrorReason(keys, err)
 	table := sqltext.WrittenTable(query)
 	if table == "" {
 		return reason
@@ -49,8 +48,8 @@ func (c *call) DescribeFailedWrite(query string, err error) string {
 	return fmt.Sprintf("%s in a write to %q", strings.Join(parts, ", "), table)
 }
 
-func (c *call) writeErrorReason(err error) string {
-	reason := c.store.Failures().Reason(err)
+func writeErrorReason(keys store.Store, err error) string {
+	reason := keys.Failures().Reason(err)
 	switch {
 	case reason != "":
 		return reason
@@ -63,9 +62,9 @@ func (c *call) writeErrorReason(err error) string {
 }
 
 // failedWriteError returns nil unless the handler has ignored a failed write.
-func (c *call) failedWriteError() error {
-	if write := c.scope.FailedWrite(); write != "" {
-		return ignoredWriteError{write: write}
+func (e Evidence) failedWriteError() error {
+	if e.FailedWrite != "" {
+		return ignoredWriteError{write: e.FailedWrite}
 	}
 	return nil
 }

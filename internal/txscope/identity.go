@@ -1,4 +1,4 @@
-package overrule
+package txscope
 
 import (
 	"database/sql"
@@ -10,16 +10,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
-// Identity returns the arguments that distinguish a retry from the same SQL for another row. It omits what a retry
+// identityOf returns the arguments that distinguish a retry from the same SQL for another row. It omits what a retry
 // computes again: the values that an UPDATE assigns, and times that were read from the clock after started.
-func Identity(query string, args []any, started time.Time) []any {
+func identityOf(query string, args []any, started time.Time) []any {
 	assigned := sqltext.AssignedParameters(query)
 	values := make([]any, len(args))
 	for i, arg := range args {
 		if slices.Contains(assigned, i) {
 			continue
 		}
-		value := Snapshot(arg)
+		value := valueOf(arg)
 		if !isClockReading(value, started) {
 			values[i] = value
 		}
@@ -27,8 +27,8 @@ func Identity(query string, args []any, started time.Time) []any {
 	return values
 }
 
-// Snapshot returns the value of an argument, which may point to a variable that the handler reuses.
-func Snapshot(arg any) any {
+// valueOf returns the value of an argument, which may point to a variable that the handler reuses.
+func valueOf(arg any) any {
 	if named, ok := arg.(sql.NamedArg); ok {
 		arg = named.Value
 	}

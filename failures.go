@@ -13,10 +13,10 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
-	"github.com/gorm-idempotency/idempotency/internal/overrule"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // reporter reports the results of a finished request to Config.Observe and to the failures table. A failed delivery
@@ -49,7 +49,7 @@ func (r *reporter) recordFailure(key store.Key, result delivery.Result, progress
 	// The outcome of an event in flight depends on the delivery that holds its key. A blocked claim is recorded, because
 	// it may have no such delivery. An incomplete key has none.
 	hasHolder := result.Outcome == delivery.InFlight && !errors.Is(result.Err, store.ErrIncompleteKey)
-	failed := result.Err != nil && !hasHolder && !isSkip(result.Err) && !isPostponed(result)
+	failed := result.Err != nil && !hasHolder && !verdict.IsSkip(result.Err) && !isPostponed(result)
 	if !failed || r.failureLog == nil || ValidateKey(key.Source, key.EventID) != nil || failurelog.IsOmitted(r.ctx, key) {
 		return
 	}
@@ -90,8 +90,8 @@ var (
 		ErrSchema,
 		store.ErrIsolationUnset,
 		ErrOutcomeUnknown,
-		errSkipDiscardsEvents,
-		delivery.ErrAbandoned,
+		verdict.ErrSkipDiscardsEvents,
+		verdict.ErrAbandoned,
 		store.ErrClaimBlocked,
 		store.ErrIncompleteKey,
 		store.ErrLockCycle,
@@ -158,21 +158,11 @@ func describeErrorType(err error) string {
 	errtree.Any(err, func(err error) bool {
 		name := fmt.Sprintf("%T", err)
 		isPlainText := strings.HasPrefix(name, "*errors.") || strings.HasPrefix(name, "*fmt.")
-		isMarkOfWebhook := name == "webhook.handlerError" // This package cannot import it.
-		if isPlainText || isMark(err) || isMarkOfWebhook {
+		if isPlainText || verdict.IsMark(err) {
 			return false
 		}
 		description = "error of type " + name
 		return true
 	})
 	return description
-}
-
-// isMark reports whether err only classifies the error that it wraps.
-func isMark(err error) bool {
-	switch err.(type) { //nolint:errorlint // The caller does the unwrapping.
-	case serviceError, permanentError, unrelatedError, overrule.Error, *unskippedError:
-		return true
-	}
-	return false
 }

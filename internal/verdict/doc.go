@@ -1,0 +1,47 @@
+// Package verdict decides what a handler's result means: commit, skip, retry or dead letter. Every entry point asks it, and only
+// translates its answer into an HTTP status, a gRPC code or a message's schedule.
+//
+// # Does the delivery commit?
+//
+// Package txscope collects the [Evidence], and handler.go applies the first row that matches. Every error rolls back.
+//
+//	The handler returned   and                                                      The call returns
+//	anything               a timeout or a cycle of locks has aborted it             that error
+//	anything               a statement needs a choice of isolation level            a ConfigError
+//	anything               a rejected statement has rolled it back                  the rejection, with its error
+//	nil                    it ignored a rejection or a transient failure            an error to retry
+//	nil, status >= 400     a statement has failed temporarily                       an error to retry
+//	nil, status not 4xx    it ignored a failed write (failed_writes.go)             an error to retry
+//	nil                                                                             nil: it commits
+//	ErrSkip or Permanent   its context has ended, or a failure was temporary        an error to retry
+//	ErrSkip                a statement was rejected, or a write has failed          an error to retry
+//	ErrSkip                it hides a failure or an inner call's event (skip.go)    the error, without the skip
+//	any error                                                                       that error
+//
+// Behind an HTTP middleware or a gRPC interceptor, the response comes first (response.go). One that does not commit becomes the
+// handler's error.
+//
+//	Response                                      Webhook      API request
+//	5xx, failed RPC, or 409 for ErrInFlight       roll back    roll back
+//	any other, if the application has a rule      its rule     its rule
+//	response to a Permanent error                 roll back    roll back
+//	2xx                                           commit       commit
+//	denial: 401, 403, 429 or their RPC codes      roll back    roll back, and fail if that discards a write
+//	408, 425                                      roll back    roll back
+//	any other                                     roll back    commit
+//
+// # What happens to the event?
+//
+// [Decide] applies the first row that matches the call's error. A consumer, such as the inbox, adds its limit of attempts.
+//
+//	Error                                                           Decision
+//	nil                                                             Ack
+//	an unknown outcome                                              Pause
+//	ErrSkip                                                         Ack
+//	an invalid source                                               Pause
+//	Permanent, or an invalid event or response (permanentErrors)    DeadLetter
+//	not caused by the event: an outage, or one of pauseErrors       Pause
+//	any other                                                       Retry
+//
+// The package sends no SQL, and registers no callback. It may import GORM, sqltext, store and backends.
+package verdict
