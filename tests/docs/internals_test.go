@@ -60,15 +60,14 @@ func filesUsingInternals(t *testing.T) map[string]string {
 // A reviewer must be able to find every dependency on something that Go, GORM or a driver does not guarantee.
 func TestRuntimeInternalsAreDisclosed(t *testing.T) {
 	t.Parallel()
-	_, section, _ := strings.Cut(documents(t)["docs/development/design.md"], "\n## Runtime internals\n")
-	section, _, _ = strings.Cut(section, "\n## ")
+	page := documents(t)["docs/development/internals.md"]
 	uses := filesUsingInternals(t)
 	if len(uses) == 0 {
 		t.Fatal("found no file that uses an internal")
 	}
 	for file, use := range uses {
-		if !strings.Contains(section, "`"+file+"`") {
-			t.Errorf("%s uses %s, but is not listed under Runtime internals in docs/development/design.md", file, use)
+		if !strings.Contains(page, "`"+file+"`") {
+			t.Errorf("%s uses %s, but is not listed in docs/development/internals.md", file, use)
 		}
 	}
 }
