@@ -145,7 +145,7 @@ func (c *crashTest) deliverBaseline() {
 // goroutine that no crash reaches. The write need not be the claim, because an endpoint may store the event for a worker.
 func (c *crashTest) requireWriteBeforeSuccess() {
 	c.t.Helper()
-	syntax := c.dialect.syntax()
+	syntax := c.dialect.Syntax()
 	mayWrite := func(r request) bool {
 		text := r.statement.Text
 		callsFunction := syntax.IsRead(text) && !syntax.ChangesNothing(text)

@@ -6,17 +6,12 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // dialect implements the parts of the tools that differ between databases.
 type dialect interface {
-	// syntax returns the rules for parsing the database's statements.
-	syntax() sqltext.Syntax
-
-	// quoteIdent quotes an identifier.
-	quoteIdent(name string) string
+	store.Dialect
 
 	// subtractSeconds returns an expression for a timestamp column minus a number of seconds, which is its one parameter.
 	subtractSeconds(column string) string
@@ -48,11 +43,4 @@ func dialectOf(db *gorm.DB) (dialect, error) {
 		return nil, store.Unsupported(fmt.Sprintf("the dialect %q", db.Name()))
 	}
 	return d, nil
-}
-
-func quoteTable(d dialect, table store.Table) string {
-	if table.Schema == "" {
-		return d.quoteIdent(table.Name)
-	}
-	return d.quoteIdent(table.Schema) + "." + d.quoteIdent(table.Name)
 }

@@ -36,7 +36,7 @@ func newSQLiteScript(c call) *sqliteScript {
 	s.sqlbaseScript = sqlbaseScript{
 		call:          c,
 		steps:         s,
-		table:         sqlite.New(c.handle.table).QuotedTable(),
+		table:         c.handle.table.Quoted(),
 		problemsQuery: sqlite.ProblemsQuery,
 		claimed:       []string{c.eventID},
 	}

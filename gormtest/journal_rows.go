@@ -94,7 +94,7 @@ func (b *rowJournalBuilder) build() error {
 
 // isLibraryTable compares suffixes, because the recorder's names may have a schema.
 func (b *rowJournalBuilder) isLibraryTable(table string) bool {
-	quoted := b.recorder.dialect.quoteIdent(table)
+	quoted := b.recorder.dialect.QuoteIdent(table)
 	return strings.HasSuffix(b.recorder.keyTable, quoted) || strings.HasSuffix(b.recorder.failuresTable, quoted)
 }
 
@@ -113,9 +113,9 @@ func (b *rowJournalBuilder) watchUserTable(table string) error {
 	}
 	var columnChanged []string
 	for _, column := range columns {
-		columnChanged = append(columnChanged, fmt.Sprintf(b.sql.columnChanged, b.recorder.dialect.quoteIdent(column)))
+		columnChanged = append(columnChanged, fmt.Sprintf(b.sql.columnChanged, b.recorder.dialect.QuoteIdent(column)))
 	}
-	quoted := b.recorder.dialect.quoteIdent(table)
+	quoted := b.recorder.dialect.QuoteIdent(table)
 	return b.createTriggers(
 		rowTrigger{event: "INSERT", quotedTable: quoted, condition: "TRUE", changed: table},
 		rowTrigger{event: "DELETE", quotedTable: quoted, condition: "TRUE", changed: table},

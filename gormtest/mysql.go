@@ -3,23 +3,15 @@ package gormtest
 import (
 	"database/sql"
 	"database/sql/driver"
-	"strings"
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
 )
 
 // mysqlDialect is the dialect of MySQL and MariaDB.
-type mysqlDialect struct{}
-
-func (mysqlDialect) syntax() sqltext.Syntax { return sqltext.MySQL }
-
-func (mysqlDialect) quoteIdent(name string) string {
-	return "`" + strings.ReplaceAll(name, "`", "``") + "`"
-}
+type mysqlDialect struct{ mysql.Dialect }
 
 func (mysqlDialect) subtractSeconds(column string) string {
 	return column + " - INTERVAL ROUND(? * 1000000) MICROSECOND"

@@ -103,10 +103,10 @@ IF OLD.completed_at IS NULL AND NEW.completed_at IS NOT NULL THEN
 END IF`
 
 func (d mysqlDialect) gateSQL(keys store.Table) (gateSQL, error) {
-	trigger := quoteTable(d, store.Table{Schema: keys.Schema, Name: gateName})
+	trigger := store.Table{Schema: keys.Schema, Name: gateName}.QuotedWith(d.QuoteIdent)
 	locks := fmt.Sprint(gateName, rand.Uint64()) //nolint:gosec // All databases of a server share the names of locks.
 	return gateSQL{
-		create:          fmt.Sprintf(mysqlGateTrigger, trigger, quoteTable(d, keys), locks),
+		create:          fmt.Sprintf(mysqlGateTrigger, trigger, keys.QuotedWith(d.QuoteIdent), locks),
 		drop:            "DROP TRIGGER " + trigger,
 		lock:            fmt.Sprintf("DO GET_LOCK('%s_2', 0)", locks),
 		unlock:          fmt.Sprintf("DO RELEASE_LOCK('%s_2')", locks),

@@ -8,15 +8,11 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
 // postgresDialect is the dialect of PostgreSQL. It needs the pgx driver.
-type postgresDialect struct{}
-
-func (postgresDialect) syntax() sqltext.Syntax        { return sqltext.Standard }
-func (postgresDialect) quoteIdent(name string) string { return store.QuoteName(name) }
+type postgresDialect struct{ postgres.Dialect }
 
 func (postgresDialect) subtractSeconds(column string) string {
 	return column + " - make_interval(secs => ?)"

@@ -7,16 +7,11 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 )
 
 // sqliteDialect is the dialect of SQLite.
-type sqliteDialect struct{}
-
-func (sqliteDialect) syntax() sqltext.Syntax        { return sqltext.Standard }
-func (sqliteDialect) quoteIdent(name string) string { return store.QuoteName(name) }
+type sqliteDialect struct{ sqlite.Dialect }
 
 // subtractSeconds computes to the millisecond, and keeps the rest of the stored text.
 func (sqliteDialect) subtractSeconds(column string) string {

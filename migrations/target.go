@@ -138,9 +138,4 @@ func inspectTarget(ctx context.Context, db *sql.DB, o options) (*target, error) 
 	return t, nil
 }
 
-func (t *target) quoteTable(table store.Table) string {
-	if table.Schema == "" {
-		return t.backend.quoteIdent(table.Name)
-	}
-	return t.backend.quoteIdent(table.Schema) + "." + t.backend.quoteIdent(table.Name)
-}
+func (t *target) quoteTable(table store.Table) string { return table.QuotedWith(t.backend.quoteIdent) }

@@ -50,11 +50,14 @@ func (t Table) String() string {
 }
 
 // Quoted returns the name in standard SQL quoting.
-func (t Table) Quoted() string {
+func (t Table) Quoted() string { return t.QuotedWith(QuoteName) }
+
+// QuotedWith returns the name in the quoting of one database.
+func (t Table) QuotedWith(quoteIdent func(string) string) string {
 	if t.Schema == "" {
-		return QuoteName(t.Name)
+		return quoteIdent(t.Name)
 	}
-	return QuoteName(t.Schema) + "." + QuoteName(t.Name)
+	return quoteIdent(t.Schema) + "." + quoteIdent(t.Name)
 }
 
 // MaxIndexPrefixLen is the longest [Table.IndexPrefix] that the migrations accept. PostgreSQL would truncate a longer index

@@ -30,7 +30,7 @@ func (s *Store) Admin(db *gorm.DB) store.Admin {
 		Syntax:        adminSyntax{},
 		Clock:         timeAgo,
 		Keys:          s.keys,
-		FailuresTable: sqlbase.QuoteTable(s.table.Failures(), s.QuoteIdent),
+		FailuresTable: s.table.Failures().QuotedWith(s.QuoteIdent),
 	}
 	return admin{Admin: shared, table: s.table}
 }

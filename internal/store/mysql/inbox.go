@@ -19,7 +19,7 @@ type inbox struct{ sqlbase.Inbox }
 
 // Inbox implements store.Store.
 func (s *Store) Inbox() store.Inbox {
-	name := sqlbase.QuoteTable(s.table.Inbox(), s.QuoteIdent)
+	name := s.table.Inbox().QuotedWith(s.QuoteIdent)
 	return inbox{Inbox: sqlbase.Inbox{
 		Table:            s.table.Inbox(),
 		Name:             name,

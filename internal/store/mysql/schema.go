@@ -137,7 +137,7 @@ func columnsQuery(table store.Table) string {
 
 // monitoredQuery selects all columns, because information_schema omits those that the role may not use.
 func monitoredQuery(table store.Table) string {
-	return "SELECT COUNT(*) FROM (SELECT * FROM " + sqlbase.QuoteTable(table, Dialect{}.QuoteIdent) + " LIMIT 0) AS probe"
+	return "SELECT COUNT(*) FROM (SELECT * FROM " + table.QuotedWith(Dialect{}.QuoteIdent) + " LIMIT 0) AS probe"
 }
 
 // indexOnColumns accepts any index that begins with the first column.
@@ -151,7 +151,7 @@ func indexOn(table store.Table, name, definition, condition string) store.Index 
 	return store.Index{
 		ExistsQuery: "SELECT 1 FROM information_schema.STATISTICS" + WhereTable(table) + " AND SEQ_IN_INDEX = 1 AND " + condition +
 			" /*!80000 AND CAST(IS_VISIBLE AS BINARY) = 'YES'*/ /*M! AND IGNORED = 'NO'*/",
-		Create: "CREATE INDEX " + name + " ON " + sqlbase.QuoteTable(table, Dialect{}.QuoteIdent) + " " + definition,
+		Create: "CREATE INDEX " + name + " ON " + table.QuotedWith(Dialect{}.QuoteIdent) + " " + definition,
 	}
 }
 

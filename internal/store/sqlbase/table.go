@@ -227,14 +227,6 @@ func CompleteStatement(table string, count int) string {
 		WhereKeys(count) + " AND completed_at IS NULL"
 }
 
-// QuoteTable returns the name of a table as it appears in a statement.
-func QuoteTable(table store.Table, quoteIdent func(string) string) string {
-	if table.Schema == "" {
-		return quoteIdent(table.Name)
-	}
-	return quoteIdent(table.Schema) + "." + quoteIdent(table.Name)
-}
-
 // TimeLayout is the format in which a time is written as text.
 const TimeLayout = "2006-01-02 15:04:05.000000"
 

@@ -22,7 +22,7 @@ const (
 
 // Inbox implements store.Store.
 func (s *Store) Inbox() store.Inbox {
-	name := sqlbase.QuoteTable(s.table.Inbox(), s.QuoteIdent)
+	name := s.table.Inbox().Quoted()
 	return inbox{Inbox: sqlbase.Inbox{
 		Table:           s.table.Inbox(),
 		Name:            name,
