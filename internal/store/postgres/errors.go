@@ -255,12 +255,7 @@ func CertainlyRolledBack(err error) bool {
 		return !isOutcomeUnknown(state)
 	}
 	text := strings.ToLower(err.Error())
-	for _, message := range commitRollbackMessages {
-		if strings.Contains(text, message) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(commitRollbackMessages, func(message string) bool { return strings.Contains(text, message) })
 }
 
 // isOutcomeUnknown is true for connection exceptions, operator intervention, system and internal errors, and for
@@ -269,12 +264,7 @@ func isOutcomeUnknown(state string) bool {
 	if state == "40003" { // statement_completion_unknown
 		return true
 	}
-	for _, class := range []string{"08", "57P", "58", "XX"} {
-		if strings.HasPrefix(state, class) {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc([]string{"08", "57P", "58", "XX"}, func(class string) bool { return strings.HasPrefix(state, class) })
 }
 
 // CommitError wraps an error of COMMIT. The result wraps store.ErrOutcomeUnknown unless the transaction was certainly

@@ -51,8 +51,8 @@ type failureVersion struct {
 // versionColumns are the columns of a failureVersion.
 const versionColumns = "f.source, f.event_id, f.times, CAST(f.last_at AS CHAR)"
 
-// Trim implements store.FailureWriter.TrimFailures.
-func (t FailureTable) Trim(ctx context.Context, q store.Querier) (int64, error) {
+// TrimFailures implements store.FailureWriter.
+func (t FailureTable) TrimFailures(ctx context.Context, q store.Querier) (int64, error) {
 	excess, err := findFailures(ctx, q, t.excessQuery())
 	if err != nil {
 		return 0, err
@@ -68,8 +68,8 @@ func (t FailureTable) Trim(ctx context.Context, q store.Querier) (int64, error) 
 	return total, nil
 }
 
-// DeleteObsolete implements store.FailureLog.DeleteObsoleteFailures.
-func (t FailureTable) DeleteObsolete(ctx context.Context, runInTx store.TxRunner, retentions store.Retentions) error {
+// DeleteObsoleteFailures implements store.FailureLog.
+func (t FailureTable) DeleteObsoleteFailures(ctx context.Context, runInTx store.TxRunner, retentions store.Retentions) error {
 	for _, query := range []Query{t.excessQuery(), t.obsoleteQuery(retentions)} {
 		for more := true; more; {
 			var err error
