@@ -165,8 +165,7 @@ func (s *sqlbaseScript) lookUpBatch(eventIDs []string, suffix string, found []ta
 	for _, key := range found {
 		rows.AddRow(key.eventID, key.digest, sqlbaseClaimedAt, key.complete)
 	}
-	query := "SELECT event_id, payload_digest, CAST(claimed_at AS CHAR), completed_at IS NOT NULL FROM " +
-		s.table + sqlbase.ForcePrimaryKey + sqlbase.WhereKeys(len(eventIDs)) + suffix
+	query := sqlbase.LookupBatchStatement(s.table, len(eventIDs)) + suffix
 	s.handle.query(query, s.keyArgs(eventIDs)...).WillReturnRows(rows)
 }
 

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -197,7 +198,7 @@ func (relayStmt) NumInput() int { return -1 }
 
 // ExecContext implements driver.StmtExecContext.
 func (s relayStmt) ExecContext(ctx context.Context, named []driver.NamedValue) (driver.Result, error) {
-	args := sqlArgs(named)
+	args := sharedtx.SQLArgs(named)
 	isClaim := s.conn.recorder.isClaim(s.query)
 	if isClaim {
 		s.conn.recorder.recordClaimAttempt(claimedKeyOf(args))
@@ -223,7 +224,7 @@ func (s relayStmt) ExecContext(ctx context.Context, named []driver.NamedValue) (
 func (s relayStmt) QueryContext(ctx context.Context, named []driver.NamedValue) (driver.Rows, error) {
 	var result relayRows
 	err := s.conn.send(s.query, func() (err error) {
-		result.Rows, err = s.conn.targetLocked().QueryContext(ctx, s.query, sqlArgs(named)...) //nolint:rowserrcheck // relayRows.Next checks it.
+		result.Rows, err = s.conn.targetLocked().QueryContext(ctx, s.query, sharedtx.SQLArgs(named)...) //nolint:rowserrcheck // relayRows.Next checks it.
 		if err != nil {
 			return err
 		}
@@ -235,19 +236,6 @@ func (s relayStmt) QueryContext(ctx context.Context, named []driver.NamedValue) 
 		return nil, err
 	}
 	return result, nil
-}
-
-// sqlArgs converts a driver's arguments back to those of database/sql.
-func sqlArgs(named []driver.NamedValue) []any {
-	var args []any
-	for _, arg := range named {
-		if arg.Name == "" {
-			args = append(args, arg.Value)
-		} else {
-			args = append(args, sql.Named(arg.Name, arg.Value))
-		}
-	}
-	return args
 }
 
 // relayRows adapts sql.Rows to driver.Rows.

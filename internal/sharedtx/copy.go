@@ -47,7 +47,7 @@ func (s *copyIn) ExecContext(ctx context.Context, args []driver.NamedValue) (dri
 	if len(s.rows) == 0 {
 		s.markSent = cmp.Or(s.conn.begun, s.conn.subtx).trackPending()
 	}
-	s.rows = append(s.rows, sqlArgs(args))
+	s.rows = append(s.rows, SQLArgs(args))
 	return driver.RowsAffected(0), nil
 }
 

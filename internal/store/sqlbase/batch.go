@@ -94,7 +94,7 @@ func (t Table) FindKeys(ctx context.Context, e store.Executor, batch *Batch, key
 		batch.set(eventID, store.StoredAs(row))
 		return nil
 	}
-	query := lookupBatchStatement(t.Name, len(keys)) + suffix
+	query := LookupBatchStatement(t.Name, len(keys)) + suffix
 	err := e.Query(ctx, scan, query, KeyArgs(batch.source, EventIDs(keys))...)
 	return t.WrapError("look up keys", err)
 }

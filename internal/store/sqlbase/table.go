@@ -213,8 +213,8 @@ func LookupStatement(table string) string {
 		"CAST(claimed_at AS CHAR), CAST(completed_at AS CHAR), CAST(expires_at AS CHAR) FROM " + table + whereKey
 }
 
-// lookupBatchStatement returns the query for the rows of count keys, without their responses.
-func lookupBatchStatement(table string, count int) string {
+// LookupBatchStatement returns the query for the rows of count keys, without their responses.
+func LookupBatchStatement(table string, count int) string {
 	return "SELECT event_id, payload_digest, CAST(claimed_at AS CHAR), completed_at IS NOT NULL FROM " +
 		table + ForcePrimaryKey + WhereKeys(count)
 }
