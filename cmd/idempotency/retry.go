@@ -192,10 +192,7 @@ func (r *retryCommand) apply(command *cobra.Command, plan retryPlan) (triage.Cou
 	r.printMatches(command, plan.messages, describeCounts(plan.messages.Counts))
 	printNotes(command, r.planNotes(plan)...)
 
-	var skipped triage.Counts
-	if !r.force {
-		skipped.Expired = plan.messages.Expired
-	}
+	skipped := triage.RetryOptions{Force: r.force}.SkippedOf(plan.messages)
 	retryable := matched - skipped.Expired
 	if r.dryRun {
 		r.printResultf(command, "This would retry %s. Nothing was changed.", quantity(retryable, "message"))

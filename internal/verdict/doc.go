@@ -10,6 +10,7 @@
 //	anything               a statement needs a choice of isolation level            a ConfigError
 //	anything               a rejected statement has rolled it back                  the rejection, with its error
 //	nil                    it ignored a rejection or a transient failure            an error to retry
+//	nil                    Scope.Run finds a missed lock, or an ended transaction   that error
 //	nil, status >= 400     a statement has failed temporarily                       an error to retry
 //	nil, status not 4xx    it ignored a failed write (failed_writes.go)             an error to retry
 //	nil                                                                             nil: it commits
@@ -26,9 +27,11 @@
 //	any other, if the application has a rule      its rule     its rule
 //	response to a Permanent error                 roll back    roll back
 //	2xx                                           commit       commit
-//	denial: 401, 403, 429 or their RPC codes      roll back    roll back, and fail if that discards a write
-//	408, 425                                      roll back    roll back
+//	401, 403, 408, 425 or 429                     roll back    roll back
 //	any other                                     roll back    commit
+//
+// A denial is 401, 403, 429 or an RPC code with the same meaning. If its rollback would discard a write of an API request, the
+// client gets a failure instead, unless a rule has rejected the denial.
 //
 // # What happens to the event?
 //
@@ -37,8 +40,8 @@
 //	Error                                                           Decision
 //	nil                                                             Ack
 //	an unknown outcome                                              Pause
-//	ErrSkip                                                         Ack
-//	an invalid source                                               Pause
+//	ErrSkip, unless it is joined with a failure                     Ack
+//	an invalid source, unless it is marked Permanent                Pause
 //	Permanent, or an invalid event or response (permanentErrors)    DeadLetter
 //	not caused by the event: an outage, or one of pauseErrors       Pause
 //	any other                                                       Retry

@@ -15,6 +15,7 @@ import (
 
 // Evidence is what a call has seen of its handler. A call applies [Evidence.CheckAbort] first. If that returns nil, it applies
 // [Evidence.CheckIgnoredErrors] and [Evidence.CheckResponse], and commits if both do. It passes any other error to [Evidence.Review].
+// A middleware, which must respond before that, asks [Evidence.Overrule] what the review will do.
 type Evidence struct {
 	Database store.Dialect
 
@@ -110,7 +111,7 @@ var errLargeStatement = errors.New("connection lost while sending a large statem
 // Review returns the error of a handler or a WithBefore function unchanged, unless it would lead [Decide] to the wrong conclusion.
 func (e Evidence) Review(err error) error {
 	err = e.withConflict(err)
-	err = cmp.Or(e.overrule(err), err)
+	err = cmp.Or(e.replaceFinal(err), err)
 	if e.LostStatementBytes >= largeStatementBytes && isDatabaseUnavailable(err) {
 		return fmt.Errorf("%w: %w", err, errLargeStatement)
 	}
@@ -159,7 +160,7 @@ func (e Evidence) Overrule(err error) error {
 	if !errors.Is(err, ErrSkip) && e.observedFailure() == nil {
 		return nil
 	}
-	return e.overrule(err)
+	return e.replaceFinal(err)
 }
 
 // ReviewOutside is [Evidence.Review] for a function that runs outside a transaction, of which only ContextErr and Temporary are known.
@@ -178,9 +179,9 @@ func IsTemporaryOutside(err error) bool {
 	})
 }
 
-// overrule returns the failure that replaces a handler's ErrSkip or Permanent error, if the event needs a retry after all. Code
+// replaceFinal returns the failure that replaces a handler's ErrSkip or Permanent error, if the event needs a retry after all. Code
 // that takes every error for "not found" returns those after a timeout too. The result is nil if err stands, as every other error does.
-func (e Evidence) overrule(err error) error {
+func (e Evidence) replaceFinal(err error) error {
 	if !IsFinal(err) {
 		return nil
 	}
@@ -190,7 +191,7 @@ func (e Evidence) overrule(err error) error {
 	if cause := cmp.Or(e.Rejection, e.failedWriteError()); cause != nil && IsSkip(err) {
 		return overruledBy(cause, err)
 	}
-	return e.Inner.overruleSkip(err)
+	return e.Inner.replaceSkip(err)
 }
 
 // observedFailure returns a failure that may have caused the handler's error, and that may not recur on a retry, or nil.

@@ -97,9 +97,9 @@ func (inner *InnerCalls) hasReturned(err error) bool {
 	return slices.ContainsFunc(inner.returned, func(other error) bool { return reflect.TypeOf(other) == reflect.TypeOf(err) })
 }
 
-// overruleSkip returns the failure that replaces a handler's ErrSkip, if acknowledging the delivery would hide a failure or
+// replaceSkip returns the failure that replaces a handler's ErrSkip, if acknowledging the delivery would hide a failure or
 // lose other events. Otherwise it returns nil.
-func (inner *InnerCalls) overruleSkip(err error) error {
+func (inner *InnerCalls) replaceSkip(err error) error {
 	if !errors.Is(err, ErrSkip) {
 		return nil
 	}
