@@ -20,6 +20,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/tests/fixture"
 )
 
 func TestMessageIsProcessedOnceAndDeleted(t *testing.T) {
@@ -454,4 +455,26 @@ func TestPanickingDigestDoesNotBlockOtherMessages(t *testing.T) {
 		a.requireOrders("healthy")
 		requireEqual(t, "dead letter", a.onlyDeadLetter().ID, "empty")
 	})
+}
+
+// A deadline closes the connection on some drivers. The failed deletion of the message must not make that look like an outage.
+func TestIgnoredDeadlineCountsAsAnAttempt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		slowWrite := fixture.PerDatabase[string]{
+			Postgres: "INSERT INTO orders (event) SELECT 'late' FROM pg_sleep(5)",
+			MySQL:    "INSERT INTO orders (event) VALUES (SLEEP(1))",
+		}.Of(t)
+		a := newApp(t, singleAttempt())
+		a.Handle(jobs, func(tx *gorm.DB, _ inbox.Message) error {
+			ctx, cancel := context.WithTimeout(tx.Statement.Context, 100*time.Millisecond)
+			defer cancel()
+			tx.WithContext(ctx).Exec(slowWrite)
+			return nil
+		})
+		a.add("a")
+		a.runOnce()
+		requireContains(t, a.onlyDeadLetter().LastError, "the handler ignored")
+		a.requireOrders()
+	}, testdb.Server)
 }
