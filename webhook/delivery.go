@@ -117,12 +117,12 @@ func (d delivery) earlierKeys() *earlierKeys {
 // options returns the delivery's options, and one that lets Do make the lookups. Those end before an invalid ID, which Replay
 // reports without a statement.
 func (e *earlierKeys) options() []idempotency.Option {
-	valid := slices.IndexFunc(e.lookups, func(lookup callopt.Lookup) bool { return idempotency.ValidateKey(e.source, lookup.ID) != nil })
-	if valid < 0 {
-		valid = len(e.lookups)
+	end := slices.IndexFunc(e.lookups, func(lookup callopt.Lookup) bool { return idempotency.ValidateKey(e.source, lookup.ID) != nil })
+	if end < 0 {
+		end = len(e.lookups)
 	}
 	var option idempotency.Option
-	callopt.Set(&option, func(settings *callopt.Settings) { settings.Earlier = e.lookups[:valid] })
+	callopt.Set(&option, func(settings *callopt.Settings) { settings.Earlier = e.lookups[:end] })
 	return append(slices.Clip(e.opts), option)
 }
 

@@ -91,7 +91,8 @@ func (c *call) runHandler(tx *gorm.DB) error {
 	if c.work.graceExpired() {
 		return errClientLeft
 	}
-	if verdict.IsGRPCDenial(strconv.Itoa(int(status.Code(c.handlerErr)))) {
+	code := strconv.Itoa(int(status.Code(c.handlerErr)))
+	if verdict.IsGRPCDenial(code) {
 		if refusal := checkDenial(); refusal != nil {
 			c.handlerErr = nil
 			return refusal

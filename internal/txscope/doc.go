@@ -56,7 +56,7 @@
 //   - registry.go tracks the running handlers, their goroutines and their transactions, keys.go the idempotency keys that
 //     they hold, and reserved_conn.go the single connections that they use.
 //   - findings.go gives package verdict its evidence. transient.go, expired.go and writes.go collect the failed statements, and
-//     watch.go those of a function outside a transaction.
+//     watch.go those of a function outside a transaction. result.go reports the outcome.
 //   - cancelled_rollback.go rolls back a transaction on the handler's tx whose context the handler has cancelled.
 //   - lock.go holds the application's mutexes until the transaction ends, and reports the locks that can hang a handler
 //     or lose its updates.

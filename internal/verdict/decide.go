@@ -7,6 +7,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
+	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
 // Decision is what a queue consumer should do with a message.
@@ -29,7 +30,7 @@ func Decide(err error) Decision {
 		return Pause
 	case IsSkip(err):
 		return Ack
-	case errors.Is(err, ErrInvalidSource) && !errors.Is(err, ErrPermanent):
+	case hasInvalidSource(err) && !errors.Is(err, ErrPermanent):
 		return Pause
 	case !Retryable(err):
 		return DeadLetter
@@ -37,6 +38,19 @@ func Decide(err error) Decision {
 		return Pause
 	}
 	return Retry
+}
+
+// hasInvalidSource reports whether the first invalid key in err has an invalid source. A later one must not pause an event
+// whose own ID is invalid.
+func hasInvalidSource(err error) (invalid bool) {
+	errtree.Any(err, func(err error) bool {
+		isSentinel := errors.Is(ErrInvalidKey, err)
+		isWrapper := len(errtree.Wrapped(err)) > 0
+		isKeyError := errors.Is(err, ErrInvalidKey) && !isSentinel && !isWrapper
+		invalid = isKeyError && errors.Is(err, ErrInvalidSource)
+		return isKeyError
+	})
+	return invalid
 }
 
 // permanentErrors are caused by the event or its response, rather than by the program or the database.

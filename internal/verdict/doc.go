@@ -1,5 +1,5 @@
 // Package verdict decides what a handler's result means: commit, skip, retry or dead letter. Every entry point asks it, and only
-// translates its answer into an HTTP status, a gRPC code or a message's schedule.
+// translates its decision into an HTTP status, a gRPC code or a message's schedule.
 //
 // # Does the delivery commit?
 //

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 	"github.com/gorm-idempotency/idempotency/internal/verdict"
@@ -104,15 +105,20 @@ func TestResponsesThatCommitByDefault(t *testing.T) {
 	}
 }
 
-func TestEarlierRowOfDecideWins(t *testing.T) {
+func TestDecideForTwoErrors(t *testing.T) {
 	t.Parallel()
+	invalidSource := idempotency.ValidateKey("", "e")
+	invalidID := idempotency.ValidateKey("s", "")
 	for _, c := range []struct {
 		first, second error
 		want          verdict.Decision
 	}{
 		{first: store.ErrOutcomeUnknown, second: errPermanent, want: verdict.Pause},
 		{first: verdict.ErrSkip, second: errPermanent, want: verdict.Ack},
-		{first: verdict.ErrInvalidSource, second: verdict.ErrInvalidKey, want: verdict.Pause},
+		{first: invalidSource, second: invalidID, want: verdict.Pause},
+		{first: invalidID, second: invalidSource, want: verdict.DeadLetter},
+		{first: verdict.ErrInvalidKey, second: invalidSource, want: verdict.Pause},
+		{first: invalidSource, second: errPermanent, want: verdict.DeadLetter},
 		{first: errPermanent, second: store.ErrInFlight, want: verdict.DeadLetter},
 		{first: store.ErrInFlight, second: errHandler, want: verdict.Pause},
 	} {
