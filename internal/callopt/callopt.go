@@ -1,6 +1,6 @@
 // Package callopt has the options of a call that only the library's own packages may set.
 //
-// It may import the packages delivery, endpointkey and store.
+// It may import the packages delivery and endpointkey.
 package callopt
 
 import (
@@ -8,7 +8,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/endpointkey"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Settings apply to one call.
@@ -19,23 +18,21 @@ type Settings struct {
 	// Horizon is how long a webhook's provider can deliver the event again. It extends the default retention.
 	Horizon time.Duration
 
-	// Earlier has valid IDs under which the event may have been stored before. The call writes to its elements.
-	Earlier []Lookup
+	// Earlier has the IDs under which the event may have been stored before.
+	Earlier Earlier
 
 	// Group lets concurrent deliveries of the inbox share one lookup and one commit.
 	Group delivery.Group
 }
 
-// Lookup asks a call for another key of its source. If the first plain read of its transaction would take the snapshot for all
-// later ones, the call makes the lookup just before its claim, and sets Done. Otherwise the handler can call Replay itself.
-type Lookup struct {
-	ID   string
-	Done bool
+// Earlier makes a call look for a new event under other IDs of its source. If it finds the event, it copies that response to its own
+// key, and replays it instead of running the handler.
+type Earlier struct {
+	// IDs are valid, and differ from the call's own.
+	IDs []string
 
-	// These fields have what Replay would have returned.
-	Response  store.Response
-	ClaimedAt time.Time
-	Err       error
+	// Shared means that events with different payloads can have the same earlier ID, so such a key is no mismatch.
+	Shared bool
 }
 
 // Option is embedded in idempotency.Option. It exports nothing, so only [Set] and [Apply] can reach it there.

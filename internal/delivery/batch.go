@@ -182,7 +182,7 @@ func (b *Batch) setResult(result Result, keys ...*batchKey) {
 // setDuplicateResults compares events of a key with the key's row, and reports whether any of them is in flight.
 func (b *Batch) setDuplicateResults(key store.Key, events []int, row store.Row) (anyInFlight bool) {
 	for _, i := range events {
-		result := duplicateOf(key, row, b.Handler.CheckDigest(i, row))
+		result := DuplicateOf(key, row, b.Handler.CheckDigest(i, row))
 		b.Events[i].Result = result
 		anyInFlight = anyInFlight || result.Outcome == InFlight
 	}

@@ -134,7 +134,7 @@ func (t *memoryTx) state(id string) store.KeyState {
 	return store.KeyState{Status: store.Free}
 }
 
-func (t *memoryTx) Claim(key store.Key, digest []byte) (store.KeyState, error) {
+func (t *memoryTx) Claim(key store.Key, digest []byte, _ ...string) (store.KeyState, error) {
 	states, err := t.ClaimBatch(key.Source, []store.BatchKey{{EventID: key.EventID, Digest: digest}})
 	if err != nil {
 		return store.KeyState{}, err

@@ -4,6 +4,7 @@ package claims
 
 import (
 	"fmt"
+	"net/http"
 	"slices"
 	"sync"
 	"testing"
@@ -16,6 +17,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
+	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // These tests fill PostgreSQL's lock table, each on its own server.
@@ -118,6 +120,30 @@ func TestLongTransactionContinuesWithoutLocks(t *testing.T) {
 		}
 		fixture.RequireNoError(t, long.Commit().Error)
 		fixture.RequireReplay(t, rival, "single")
+	}, testdb.PostgreSQL)
+}
+
+func TestLongTransactionSeesTheHolderOfAnEarlierIDWithoutLocks(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := startDefaultServer(t)("shop", "0")
+		sender := fixture.TrustedSender
+		sender.EarlierID = func(http.Header, []byte) (string, error) { return "earlier", nil }
+		holder := fixture.HoldKey(t, db, "s", "earlier", []byte("other"))
+		long := db.Begin()
+		defer long.Rollback()
+		fixture.BatchSizes(t, long, fixture.PrefixedEvents("e", 2500))
+
+		_, err := webhook.Process(long, sender, webhook.Event{ID: "new"}, fixture.MustNotRun(t))
+		fixture.RequireError(t, err, idempotency.ErrInFlight)
+		holder.Release(nil)
+		_, err = webhook.Process(long, sender, webhook.Event{ID: "new"}, fixture.WriteOrder)
+		fixture.RequireNoError(t, err)
+		if n := fixture.QueryValue[int](t, db, "SELECT count(*) FROM pg_locks WHERE "+fixture.IsKeyLock); n != 2000 {
+			t.Errorf("got %d key locks, want those of the first 2000 events", n)
+		}
+		fixture.RequireNoError(t, long.Commit().Error)
+		fixture.AssertOrderCount(t, db, "e", 1)
 	}, testdb.PostgreSQL)
 }
 

@@ -4,9 +4,12 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"strconv"
 	"sync/atomic"
 	"testing"
 
@@ -15,6 +18,7 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
@@ -54,6 +58,92 @@ func TestInboxRoundTripsBeforeTheResponse(t *testing.T) {
 			}
 			if stats, err := in.Stats(t.Context()); stats.Pending != 2 || err != nil {
 				t.Errorf("%s: got %+v, want 2 pending messages; %v", mode, stats, err)
+			}
+		}
+	}, testdb.Server)
+}
+
+// These are the round trips of a new event, whose handler sends one statement. The inbox's include Add, and the polls of RunOnce.
+func TestRoundTripsOfEachEntryPoint(t *testing.T) {
+	t.Parallel()
+	write := func(db *gorm.DB) error { return db.Exec("DELETE FROM orders").Error }
+	withEarlierID := fixture.TrustedSender
+	withEarlierID.EarlierID = func(header http.Header, _ []byte) (string, error) {
+		return "earlier " + header.Get("Idempotency-Key"), nil
+	}
+	viaEndpoint := func(db *gorm.DB, sender webhook.Sender, id string) error {
+		return fixture.PostEvent(t.Context(), id, webhook.Handler(db, sender, func(tx *gorm.DB, _ webhook.Event) error { return write(tx) }))
+	}
+	viaMiddleware := func(db *gorm.DB, key string) error {
+		return fixture.PostEvent(t.Context(), key, webhook.IdempotencyKey(db, fixture.AnyClient)(fixture.AsHTTPHandler(db, write)))
+	}
+	tests := []struct {
+		name    string
+		deliver func(db *gorm.DB, in *inbox.Inbox, id string) error
+
+		postgres, pipelined, mysql int64
+	}{
+		{name: "Do", postgres: 4, pipelined: 3, mysql: 6, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			return fixture.ViaDo(db, id, write)
+		}},
+		{name: "DoValue", postgres: 5, pipelined: 3, mysql: 6, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			_, _, err := idempotency.DoValue(db, "s", id, nil, func(tx *gorm.DB) (int, error) { return 1, write(tx) })
+			return err
+		}},
+		{name: "DoBatch", postgres: 5, pipelined: 4, mysql: 9, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			_, err := idempotency.DoBatch(db, "s", fixture.PrefixedEvents(id+"/", 500), func(tx *gorm.DB, _ []idempotency.Event) error { return write(tx) })
+			return err
+		}},
+		{name: "joined call", postgres: 6, pipelined: 6, mysql: 13, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			return db.Transaction(func(tx *gorm.DB) error { return fixture.ViaDo(tx, id, write) })
+		}},
+		{name: "store that joins", postgres: 5, pipelined: 3, mysql: 7, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			return fixture.ViaDo(db, id, func(tx *gorm.DB) error { return write(db.WithContext(tx.Statement.Context)) })
+		}},
+		{name: "webhook", postgres: 4, pipelined: 3, mysql: 6, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			return viaEndpoint(db, fixture.TrustedSender, id)
+		}},
+		{name: "webhook with an earlier ID", postgres: 5, pipelined: 4, mysql: 7, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			return viaEndpoint(db, withEarlierID, id)
+		}},
+		{name: "Idempotency-Key", postgres: 6, pipelined: 3, mysql: 7, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			return viaMiddleware(db, id)
+		}},
+		{name: "quoted Idempotency-Key", postgres: 7, pipelined: 4, mysql: 8, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			return viaMiddleware(db, strconv.Quote(id))
+		}},
+		{name: "inbox", postgres: 10, pipelined: 9, mysql: 30, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
+			return errors.Join(in.Add(db, inbox.Message{Source: "inbox", ID: id}), in.RunOnce(t.Context()))
+		}},
+		{name: "outbox", postgres: 7, pipelined: 7, mysql: 30, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
+			return errors.Join(in.Add(db, inbox.Message{Source: "outbox", ID: id}), in.RunOnce(t.Context()))
+		}},
+	}
+
+	testdb.Each(t, func(t *testing.T) {
+		for mode, pool := range countedPools(t) {
+			config := idempotency.Config{Isolation: sql.LevelReadCommitted}
+			db := fixture.OpenDB(t, fixture.DBOptions{Dialector: testdb.Of(t).PoolDialector(pool.DB), MaxConns: 1, Config: config})
+			requireNoError(t, migrations.Up(t.Context(), pool.DB, migrations.WithInbox()))
+			in, err := inbox.New(db, inbox.Config{})
+			requireNoError(t, err)
+			in.Handle("inbox", func(tx *gorm.DB, _ inbox.Message) error { return write(tx) })
+			in.HandleExternal("outbox", func(context.Context, string, inbox.Message) (func(*gorm.DB) error, error) { return nil, nil })
+
+			for _, test := range tests {
+				want := fixture.PerDatabase[int64]{Postgres: test.postgres, MySQL: test.mysql}.Of(t)
+				if mode == "pipelined" {
+					want = test.pipelined
+				}
+				var got int64
+				for event := range 3 { // Drivers and stores do some work only once.
+					before := pool.roundTrips.Load()
+					requireNoError(t, test.deliver(db, in, fmt.Sprint(test.name, event)))
+					got = pool.roundTrips.Load() - before
+				}
+				if got != want {
+					t.Errorf("%s, %s: got %d round trips, want %d", mode, test.name, got, want)
+				}
 			}
 		}
 	}, testdb.Server)

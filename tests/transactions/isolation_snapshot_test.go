@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -307,6 +308,46 @@ func TestEarlierIDAtEachIsolationLevel(t *testing.T) {
 				}))
 				fixture.AssertOrderCount(t, db, "e", 4)
 			})
+		}
+	}, testdb.RowLocks)
+}
+
+// On PostgreSQL, the row of the enclosing handler looks like that of a processed event.
+func TestEarlierIDOfAnEnclosingHandlerIsReentrant(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		err := fixture.ViaDo(db, "earlier e", func(tx *gorm.DB) error { return viaProcess(tx, "e", fixture.MustNotRun(t)) })
+		fixture.RequireError(t, err, idempotency.ErrReentrant)
+		fixture.AssertKeyCount(t, db, "s", 0)
+	})
+}
+
+// GitHub does not redeliver, and the holder may have another event with the same earlier ID.
+func TestEndpointOutwaitsTheHolderOfAnEarlierID(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		holder := fixture.HoldKey(t, fixture.OpenDB(t, fixture.DBOptions{DSN: dsn}), "s", "earlier e", []byte("other"))
+		release := sync.OnceFunc(func() { holder.Release(nil) })
+		config := idempotency.Config{Wait: -1, Observe: func(context.Context, idempotency.Observation) { release() }}
+		db := fixture.OpenDB(t, fixture.DBOptions{DSN: dsn, Config: config})
+		fixture.RequireNoError(t, ownTransactions["Handler"](db, "e", fixture.WriteOrder))
+		fixture.AssertOrderCount(t, db, "e", 1)
+	}, testdb.RowLocks)
+}
+
+func TestDuplicateIsReplayedWhileItsEarlierIDIsInFlight(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, level := range []sql.IsolationLevel{sql.LevelDefault, sql.LevelRepeatableRead} {
+			dsn := testdb.Of(t).DSN(t)
+			other := fixture.OpenDB(t, fixture.DBOptions{DSN: dsn})
+			fixture.RequireNoError(t, viaProcess(other, "e", fixture.NoopHandler))
+			holder := fixture.HoldKey(t, other, "s", "earlier e", nil)
+			db := fixture.OpenDB(t, fixture.DBOptions{DSN: dsn, Config: idempotency.Config{Isolation: level, Wait: -1}})
+			fixture.AssertNoError(t, viaProcess(db, "e", fixture.MustNotRun(t)))
+			holder.Release(nil)
 		}
 	}, testdb.RowLocks)
 }

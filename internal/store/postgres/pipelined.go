@@ -34,13 +34,13 @@ func (t *pipelinedTx) ensureBegun() error {
 }
 
 // Claim implements store.Tx.
-func (t *pipelinedTx) Claim(key store.Key, digest []byte) (store.KeyState, error) {
+func (t *pipelinedTx) Claim(key store.Key, digest []byte, earlierIDs ...string) (store.KeyState, error) {
 	if err := t.ensureBegun(); err != nil { // Waiting for a connection is not a blocked claim.
 		return store.KeyState{}, retryIfUnsent(err)
 	}
 	ctx, cancel := t.claimContext()
 	defer cancel()
-	state, err := claim(ctx, t, key, digest)
+	state, err := claim(ctx, t, key, digest, earlierIDs)
 	discardIfReadOnly(t.pool, t.executor.Conn, err)
 	return state, claimError(ctx, err)
 }
@@ -48,11 +48,11 @@ func (t *pipelinedTx) Claim(key store.Key, digest []byte) (store.KeyState, error
 // Peek implements store.Tx.
 func (t *pipelinedTx) Peek(key store.Key) (store.KeyState, error) { return peek(t, key) }
 
-func (t *pipelinedTx) insert(ctx context.Context, key store.Key, digest []byte) (claimedAt time.Time, inserted bool, err error) {
+func (t *pipelinedTx) insert(ctx context.Context, key store.Key, digest []byte, earlierIDs []string) (claimedAt time.Time, inserted bool, err error) {
 	if err := t.ensureBegun(); err != nil {
 		return time.Time{}, false, retryIfUnsent(err)
 	}
-	claimedAt, inserted, err = t.baseTx.insert(ctx, key, digest)
+	claimedAt, inserted, err = t.baseTx.insert(ctx, key, digest, earlierIDs)
 	return claimedAt, inserted, retryIfUnsent(err)
 }
 
