@@ -28,7 +28,7 @@ type lexer struct {
 }
 
 // statements yields the first token of each statement, skipping leading parentheses. The loop body may read further
-// tokens, up to the end of the statement.
+// tokens, up to the end of the statement. The rest of the last statement stays unread, so it cannot set l.malformed.
 func (l *lexer) statements() iter.Seq[token] {
 	return func(yield func(token) bool) {
 		for l.next().kind != tokenEOF {
@@ -36,6 +36,10 @@ func (l *lexer) statements() iter.Seq[token] {
 				continue
 			}
 			if !yield(l.last) {
+				return
+			}
+			isLast := !l.last.endsStatement() && !strings.Contains(l.text[l.pos:], ";")
+			if isLast {
 				return
 			}
 			for !l.last.endsStatement() {

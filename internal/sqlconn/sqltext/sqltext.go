@@ -38,6 +38,7 @@ func (s Syntax) IsSavepoint(query string) bool {
 			return false
 		}
 		found = true
+		l.find() // The name may be malformed.
 	}
 	return found && !l.malformed
 }
