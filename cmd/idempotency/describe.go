@@ -6,7 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
-	"slices"
+	"encoding/json/jsontext"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -209,10 +209,26 @@ func describeResponse(key *store.Record) *storedResponse {
 // bodyAsJSON returns nil, which is printed as null, unless body is valid JSON. It must stay within encoding/json's limit on
 // nesting when it is part of the output.
 func bodyAsJSON(body []byte) json.RawMessage {
-	const outputDepth = 4 // The deepest body is at .messages[].payload.json.
-	nested := slices.Concat(bytes.Repeat([]byte("["), outputDepth), body, bytes.Repeat([]byte("]"), outputDepth))
-	if utf8.Valid(body) && json.Valid(body) && json.Valid(nested) {
+	const (
+		maxDepth    = 10000
+		outputDepth = 4 // The deepest body is at .messages[].payload.json.
+	)
+	isJSON := json.Valid(body) && utf8.Valid(body)
+	if isJSON && outputDepth+nestingDepth(body) <= maxDepth {
 		return body
 	}
 	return nil
+}
+
+// nestingDepth returns how many arrays and objects enclose the deepest part of valid JSON.
+func nestingDepth(text []byte) int {
+	// The decoder reads a bytes.Buffer in place. The options make it accept what json.Valid does.
+	decoder := jsontext.NewDecoder(bytes.NewBuffer(text), json.DefaultOptionsV1())
+	deepest := 0
+	for {
+		if _, err := decoder.ReadToken(); err != nil {
+			return deepest
+		}
+		deepest = max(deepest, decoder.StackDepth())
+	}
 }

@@ -6,8 +6,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency/internal/canonjson"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // An API that echoes a client's metadata can store deeply nested JSON.
@@ -63,5 +65,37 @@ func TestPrintJSONRejectsInvalidRawJSON(t *testing.T) {
 	var out bytes.Buffer
 	if err := printJSON(&out, storedResponse{Header: json.RawMessage("{")}); err == nil || out.Len() > 0 {
 		t.Errorf("got %q and error %v, want only an error", &out, err)
+	}
+}
+
+// The values that printJSON streams look as if json.Marshal had encoded them.
+func FuzzPrintJSONMatchesMarshal(f *testing.F) {
+	for _, body := range []string{
+		"", "a", "\x00\x1b\xff", "\"\xff\"", "null", " 12 ", "1],[2", "{\"<a>\":\"&é😀\u2028\u009b\x7f\"}",
+		`"\ud800 \u00E9 \/ \\"`, "{ \"a\" : [ ] ,\r\n\t\"a\" : { } }", `[[[[[[[[[[[1, {"a": 2}]]]]]]]]]]]`,
+	} {
+		f.Add([]byte(body))
+	}
+	f.Fuzz(func(t *testing.T, body []byte) {
+		result := map[string]any{
+			"é":     storedResponse{JSON: bodyAsJSON(body), Raw: body},
+			"after": []messagePayload{{URL: string(body), JSON: bodyAsJSON(body), Raw: body}, {}},
+		}
+		want := string(sanitize.IndentJSON([]byte(canonjson.ASCII(result)))) + "\n"
+		var got bytes.Buffer
+		if err := printJSON(&got, result); err != nil || got.String() != want {
+			t.Errorf("got %q and error %v, want %q", &got, err, want)
+		}
+	})
+}
+
+func TestBodyAsJSONLeavesRoomForTheOutputsNesting(t *testing.T) {
+	t.Parallel()
+	for depth, want := range map[int]bool{9996: true, 9997: false} {
+		// A lone surrogate and a duplicate name must not end the count of levels.
+		body := `{"a":"\ud800","a":` + strings.Repeat("[", depth-1) + strings.Repeat("]", depth-1) + "}"
+		if got := bodyAsJSON([]byte(body)) != nil; got != want {
+			t.Errorf("depth %d: got %t, want %t", depth, got, want)
+		}
 	}
 }

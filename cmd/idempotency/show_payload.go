@@ -53,6 +53,9 @@ func (s *showCommand) showPayloads(command *cobra.Command, event triage.Record) 
 	}
 	switch {
 	case s.json:
+		for _, message := range d.Messages {
+			message.Payload.JSON = bodyAsJSON(message.Payload.Raw)
+		}
 		return printJSON(out, d)
 	case printsExactBytes:
 		_, err := out.Write(d.Messages[0].Payload.Raw)
@@ -89,7 +92,6 @@ func (s *showCommand) loadPayload(ctx context.Context, message triage.Event) (*m
 		ProviderID: stored.ProviderID,
 		Header:     http.Header{},
 		Bytes:      len(stored.Body),
-		JSON:       bodyAsJSON(stored.Body),
 		Raw:        []byte{},
 	}
 	maps.Copy(payload.Header, stored.Header)

@@ -2,8 +2,6 @@
 package sanitize
 
 import (
-	"bytes"
-	"encoding/json"
 	"strings"
 	"unicode"
 )
@@ -29,80 +27,6 @@ func Trim(text string) string {
 		zeroWidthSpace = '\u200b'
 	)
 	return strings.TrimFunc(text, func(r rune) bool { return unicode.IsSpace(r) || r == byteOrderMark || r == zeroWidthSpace })
-}
-
-// maxIndentDepth is how many levels of JSON are indented. Without a limit, the output would grow with the size of the
-// input times its depth.
-const maxIndentDepth = 10
-
-// IndentJSON indents JSON by two spaces per level, but keeps each value that is nested more deeply than maxIndentDepth
-// on one line. It returns text unchanged if it is not valid JSON.
-func IndentJSON(text []byte) []byte {
-	var compact bytes.Buffer
-	if err := json.Compact(&compact, text); err != nil {
-		return text
-	}
-	var out []byte
-	depth := 0
-	for rest := compact.Bytes(); len(rest) > 0; {
-		token := rest[:tokenLen(rest)]
-		rest = rest[len(token):]
-		isIndented := depth <= maxIndentDepth
-		switch string(token) {
-		case "{", "[":
-			depth++
-			out = append(out, token...)
-			if depth <= maxIndentDepth {
-				out = appendLineBreak(out, depth)
-			}
-		case "}", "]":
-			depth--
-			if isIndented {
-				out = appendLineBreak(out, depth)
-			}
-			out = append(out, token...)
-		case ",":
-			out = append(out, token...)
-			if isIndented {
-				out = appendLineBreak(out, depth)
-			}
-		case ":":
-			out = append(out, token...)
-			if isIndented {
-				out = append(out, ' ')
-			}
-		default:
-			out = append(out, token...)
-		}
-	}
-	return out
-}
-
-// tokenLen returns the length of the string, empty object or empty array at the start of compact JSON. For anything
-// else it returns 1.
-func tokenLen(text []byte) int {
-	if bytes.HasPrefix(text, []byte("{}")) || bytes.HasPrefix(text, []byte("[]")) {
-		return 2
-	}
-	if text[0] != '"' {
-		return 1
-	}
-	end := 1
-	for text[end] != '"' {
-		if text[end] == '\\' {
-			end++
-		}
-		end++
-	}
-	return end + 1
-}
-
-func appendLineBreak(out []byte, depth int) []byte {
-	out = append(out, '\n')
-	for range depth {
-		out = append(out, "  "...)
-	}
-	return out
 }
 
 // Excerpt is [Line] for at most limit characters. It removes the middle, because a wrapped error ends with its cause.

@@ -49,6 +49,19 @@ func TestIndentJSONKeepsADeepValueOnOneLine(t *testing.T) {
 	}
 }
 
+func TestIndenterAcceptsOneByteAtATime(t *testing.T) {
+	t.Parallel()
+	text := []byte(` { "a\"[, :" : [ ], "b\\": [ { }, 1 ] } `)
+	var got bytes.Buffer
+	indenter := NewIndenter(&got)
+	for i := range text {
+		_, _ = indenter.Write(text[i : i+1])
+	}
+	if err := indenter.Flush(); err != nil || !bytes.Equal(got.Bytes(), IndentJSON(text)) {
+		t.Errorf("got %q and error %v, want %q", &got, err, IndentJSON(text))
+	}
+}
+
 func nested(depth int, inner string) string {
 	return strings.Repeat("[", depth) + inner + strings.Repeat("]", depth)
 }
