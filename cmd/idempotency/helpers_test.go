@@ -25,7 +25,7 @@ type step struct {
 }
 
 // runSteps runs steps in order on one database.
-func runSteps(t *testing.T, dsn string, steps []step) {
+func runSteps(t testing.TB, dsn string, steps []step) {
 	t.Helper()
 	for _, s := range steps {
 		testsql.Exec(t, dsn, s.sql)

@@ -35,7 +35,7 @@ type seedMessage struct {
 }
 
 // seedInbox creates the inbox table, and inserts messages that were received at longAgo, a microsecond apart.
-func seedInbox(t *testing.T, dsn string, messages ...seedMessage) {
+func seedInbox(t testing.TB, dsn string, messages ...seedMessage) {
 	t.Helper()
 	runSteps(t, dsn, []step{{args: "migrate up --inbox"}})
 	timestamp := func(at time.Time) any {
