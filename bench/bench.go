@@ -19,7 +19,7 @@ type options struct {
 }
 
 // filters restrict the benchmarks that run on several databases.
-type filters struct{ products, conditions, workloads, scenarios selection }
+type filters struct{ products, conditions, workloads, scenarios, entryPoints, shapes selection }
 
 // size specifies how much is measured.
 type size struct {
@@ -51,6 +51,10 @@ type size struct {
 	orderingKeys int
 	// shortSequence and longSequence are the numbers of messages in the backlogs of one ordering key that are compared.
 	shortSequence, longSequence int
+	// largePayload is the number of bytes in the largest payload of an entry point.
+	largePayload int
+	// manyStatements is the number of statements in its longest handler.
+	manyStatements int
 }
 
 var full = size{
@@ -74,6 +78,9 @@ var full = size{
 	orderingKeys:  1000,
 	shortSequence: 1000,
 	longSequence:  10_000,
+
+	largePayload:   10 << 20,
+	manyStatements: 1000,
 }
 
 // perRound returns the number of deliveries per variant and round. With a delay, each takes longer and varies less.

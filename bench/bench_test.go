@@ -47,6 +47,9 @@ var short = size{
 	orderingKeys:  3,
 	shortSequence: 3,
 	longSequence:  6,
+
+	largePayload:   2 << 20, // This exceeds the default limit of a body.
+	manyStatements: 3,
 }
 
 // shortBench returns a bench that measures as little as possible, on the given products.
@@ -88,7 +91,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 	})
 	want := map[string]int{
 		"response": 16, "no-response": 16, "batch": 16, "connections": 6, "throughput": 9, "round-trips": 7, "duplicates": 8,
-		"bystander": 3, "batches": 2, "joined": 2, "http": 1, "scale": 1, "scale-size": 1,
+		"bystander": 3, "batches": 2, "joined": 2, "entry-points": 88, "scale": 1, "scale-size": 1,
 		"inbox": 4, "inbox-river": 9, "inbox-river-network": 9, "inbox-round-trips": 3, "inbox-latency": 4, "inbox-memory": 3,
 		"inbox-snapshot": 2, "inbox-processes": 1, "inbox-drain-round-trips": 3,
 		"inbox-ordering": 4, "inbox-sequence": 4, "earlier-id": 9,
@@ -291,6 +294,7 @@ func TestInvalidCommandsAreRejected(t *testing.T) {
 		"-update queue":             "without -update",
 		"-update -db postgres":      "whole tables",
 		"-update -scenario quiet":   "whole tables",
+		"-update -entry gin":        "whole tables",
 	} {
 		if _, err := parseCommand(strings.Fields(line)); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("%s: got error %v, want one with %q", line, err, want)

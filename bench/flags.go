@@ -61,6 +61,8 @@ func parseCommand(args []string) (command, error) {
 	selectionVar(flags, &c.only.conditions, "condition", "conditions", conditions, func(c condition) string { return c.id })
 	selectionVar(flags, &c.only.workloads, "workload", "workloads", workloads, func(w workload) string { return w.id })
 	selectionVar(flags, &c.only.scenarios, "scenario", "throughput scenarios", scenarios, func(s scenario) string { return s.id })
+	selectionVar(flags, &c.only.entryPoints, "entry", "entry points", allEntryPoints, func(e entryPoint) string { return e.id })
+	selectionVar(flags, &c.only.shapes, "shape", "shapes of entry-points", full.shapes(local), func(s shape) string { return s.id })
 	flags.Usage = func() {
 		fmt.Fprintf(flags.Output(), usage, strings.Join(names(), "\n  "))
 		flags.PrintDefaults()
@@ -121,9 +123,10 @@ func (c *command) checkBenchmark(m benchmark) error {
 
 // checkFilters rejects a command that would silently leave out rows.
 func (c *command) checkFilters() error {
-	filtered := len(c.only.products)+len(c.only.conditions)+len(c.only.workloads)+len(c.only.scenarios) > 0
+	selected := slices.Concat(c.only.products, c.only.conditions, c.only.workloads, c.only.scenarios, c.only.entryPoints, c.only.shapes)
+	filtered := len(selected) > 0
 	if c.update && filtered {
-		return errors.New("-update replaces whole tables, so it cannot be combined with -db, -condition, -workload or -scenario")
+		return errors.New("-update replaces whole tables, so it cannot be combined with -db, -condition, -workload, -scenario, -entry or -shape")
 	}
 	for _, p := range products {
 		required := c.update || slices.Contains(c.only.products, p.id)

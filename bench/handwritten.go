@@ -62,8 +62,12 @@ type handWritten struct {
 	sql keySQL
 }
 
-func (h handWritten) withContext(ctx context.Context) idempotentApproach {
-	h.db = h.db.WithContext(ctx)
+func (h handWritten) withContext(ctx context.Context) idempotentApproach { return h.in(ctx) }
+
+func (h handWritten) in(ctx context.Context) handWritten { return h.on(h.db.WithContext(ctx)) }
+
+func (h handWritten) on(db *gorm.DB) handWritten {
+	h.db = db
 	return h
 }
 
@@ -79,24 +83,35 @@ func (h handWritten) withSlowHandler(event string, work func()) error {
 		if err := placeOrder(tx, event); err != nil {
 			return err
 		}
-		return tx.Exec("UPDATE idempotency_keys SET response_status = ?, response_raw = ? WHERE source = ? AND event_id = ?",
-			http.StatusOK, []byte(defaultHandler.response), source, event).Error
+		return storeResponse(tx, event, defaultHandler.response)
 	})
 }
 
-// once claims the event's key and calls process, or reads the stored response if the key exists.
 func (h handWritten) once(event string, process func(tx *gorm.DB) error) error {
-	digest := sha256.Sum256(payload)
-	return h.db.Transaction(func(tx *gorm.DB) error {
-		claim := tx.Exec(h.sql.claim, source, event, digest[:])
-		if claim.Error != nil {
-			return claim.Error
-		}
-		if claim.RowsAffected == 0 {
-			return readResponse(tx, event, digest[:])
-		}
-		return process(tx)
-	})
+	return h.onceFor(event, payload, process)
+}
+
+// onceFor runs claim in a transaction.
+func (h handWritten) onceFor(event string, body []byte, process func(tx *gorm.DB) error) error {
+	return h.db.Transaction(func(tx *gorm.DB) error { return h.claim(tx, event, body, process) })
+}
+
+// claim claims the event's key and calls process, or reads the stored response if the key exists.
+func (h handWritten) claim(tx *gorm.DB, event string, body []byte, process func(tx *gorm.DB) error) error {
+	digest := sha256.Sum256(body)
+	claim := tx.Exec(h.sql.claim, source, event, digest[:])
+	if claim.Error != nil {
+		return claim.Error
+	}
+	if claim.RowsAffected == 0 {
+		return readResponse(tx, event, digest[:])
+	}
+	return process(tx)
+}
+
+func storeResponse(tx *gorm.DB, event string, response []byte) error {
+	return tx.Exec("UPDATE idempotency_keys SET response_status = ?, response_raw = ? WHERE source = ? AND event_id = ?",
+		http.StatusOK, response, source, event).Error
 }
 
 func readResponse(tx *gorm.DB, event string, digest []byte) error {
@@ -115,23 +130,9 @@ func readResponse(tx *gorm.DB, event string, digest []byte) error {
 
 var errDuplicateInBatch = errors.New("the batch has a duplicate")
 
-// batch claims all keys with one statement. If some exist, it rolls back and delivers the events one by one.
+// batch delivers the events together. If some are duplicates, it delivers them one by one.
 func (h handWritten) batch(events []idempotency.Event) error {
-	args := make([]any, 0, 3*len(events))
-	for _, event := range events {
-		digest := sha256.Sum256(event.Body)
-		args = append(args, source, event.ID, digest[:])
-	}
-	err := h.db.Transaction(func(tx *gorm.DB) error {
-		claim := tx.Exec(h.sql.forBatch(len(events)), args...)
-		if claim.Error != nil {
-			return claim.Error
-		}
-		if claim.RowsAffected != int64(len(events)) {
-			return errDuplicateInBatch
-		}
-		return placeOrders(tx, events)
-	})
+	err := h.allNew(events, placeOrders)
 	if !errors.Is(err, errDuplicateInBatch) {
 		return err
 	}
@@ -141,4 +142,23 @@ func (h handWritten) batch(events []idempotency.Event) error {
 		}
 	}
 	return nil
+}
+
+// allNew claims all keys with one statement, and calls process. If some exist, it rolls back.
+func (h handWritten) allNew(events []idempotency.Event, process func(*gorm.DB, []idempotency.Event) error) error {
+	args := make([]any, 0, 3*len(events))
+	for _, event := range events {
+		digest := sha256.Sum256(event.Body)
+		args = append(args, source, event.ID, digest[:])
+	}
+	return h.db.Transaction(func(tx *gorm.DB) error {
+		claim := tx.Exec(h.sql.forBatch(len(events)), args...)
+		if claim.Error != nil {
+			return claim.Error
+		}
+		if claim.RowsAffected != int64(len(events)) {
+			return errDuplicateInBatch
+		}
+		return process(tx, events)
+	})
 }

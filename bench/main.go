@@ -1,7 +1,8 @@
 // Command bench measures the overhead of the library. It compares a delivery with a bare GORM transaction that performs
 // the same write, and with equivalent hand-written SQL. It also compares the inbox with River.
 //
-// It may import the library's public packages, its local database servers, GORM, database drivers and River.
+// It may import the library's public packages, its local database servers, GORM, database drivers, River, and the modules
+// in contrib with their frameworks.
 package main
 
 import (
@@ -33,7 +34,7 @@ var benchmarks = []benchmark{
 	{name: "bystander", run: oneTable((*bench).bystander), documented: true},
 	{name: "batches", run: oneTable((*bench).batches), documented: true},
 	{name: "joined", run: oneTable((*bench).joined), documented: true},
-	{name: "http", run: oneTable((*bench).overHTTP)},
+	{name: "entry-points", run: oneTable((*bench).entryPoints), documented: true},
 	{name: "scale", run: (*bench).scale, documented: true, needsData: true},
 	{name: "inbox", run: oneTable((*bench).inboxThroughput), documented: true},
 	{name: "inbox-river", run: oneTable((*bench).inboxAndRiverLocal), documented: true},
