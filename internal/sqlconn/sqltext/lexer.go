@@ -201,7 +201,7 @@ func (l *lexer) skipComment() bool {
 // skipSpace consumes white space, and reports whether there was any.
 func (l *lexer) skipSpace() bool {
 	start := l.pos
-	l.skipWhile(func(c byte) bool { return strings.IndexByte(" \t\n\r\f\v", c) >= 0 })
+	l.skipWhile(isSpace)
 	return l.pos > start
 }
 
@@ -257,6 +257,8 @@ func (l *lexer) peek(n int) byte {
 	}
 	return l.text[l.pos+n]
 }
+
+func isSpace(c byte) bool { return c == ' ' || '\t' <= c && c <= '\r' }
 
 func isDigit(c byte) bool { return '0' <= c && c <= '9' }
 
