@@ -5,6 +5,7 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
+	"sync/atomic"
 )
 
 // Handle identifies a goroutine for as long as it runs. A later goroutine may get the same handle.
@@ -20,6 +21,31 @@ func ID() int64 {
 	var buffer [32]byte
 	length := runtime.Stack(buffer[:], false)
 	return parseID(string(buffer[:length]))
+}
+
+// Running remembers the ID of one goroutine between its calls of Begin and End. No other goroutine has its handle meanwhile.
+type Running struct {
+	handle atomic.Uint64
+
+	// id is 0 until that goroutine needs it. No other goroutine uses the field.
+	id int64
+}
+
+// Begin records the calling goroutine, which must call End before it exits. It may be called only once.
+func (r *Running) Begin() { r.handle.Store(uint64(Current())) }
+
+// End forgets the goroutine.
+func (r *Running) End() { r.handle.Store(0) }
+
+// CallerID is [ID], but formats only one stack trace for all calls on the recorded goroutine.
+func (r *Running) CallerID() int64 {
+	if Handle(r.handle.Load()) != Current() {
+		return ID()
+	}
+	if r.id == 0 {
+		r.id = ID()
+	}
+	return r.id
 }
 
 // parseID reads the start of a stack trace, such as "goroutine 123 [running]:". A server can start more goroutines than

@@ -54,3 +54,29 @@ func TestParseID(t *testing.T) {
 		}
 	}
 }
+
+// The runtime gives the handle of a goroutine that has exited to a later one.
+func TestCallerIDIsThatOfTheCaller(t *testing.T) {
+	t.Parallel()
+	var running Running
+	check := func() {
+		if got, want := running.CallerID(), ID(); got != want {
+			t.Errorf("got the ID %d, want %d", got, want)
+		}
+	}
+	onGoroutine := func(run func()) {
+		var finished sync.WaitGroup
+		finished.Go(run)
+		finished.Wait()
+	}
+	onGoroutine(func() {
+		running.Begin()
+		defer running.End()
+		check()
+		onGoroutine(check)
+		check()
+	})
+	for range 100 {
+		onGoroutine(check)
+	}
+}

@@ -53,6 +53,9 @@ func (s *Subtx) entered(other *Subtx) bool {
 // Enter puts the calling goroutine in s, along with the goroutines that it starts before it calls Leave. The returned
 // context has the same labels, so code that restores its labels from that context stays in s.
 func (s *Subtx) Enter(ctx context.Context) context.Context {
+	if !s.isApplicationTransaction() { // The goroutine that begins one may end before it.
+		s.handler.Begin()
+	}
 	if s.SkipLabels {
 		return ctx
 	}
@@ -78,6 +81,7 @@ func (s *Subtx) Enter(ctx context.Context) context.Context {
 
 // Leave restores the labels that preceded Enter, if the calling goroutine is in s.
 func (s *Subtx) Leave() {
+	s.handler.End()
 	if Current().entered(s) {
 		setGoroutineLabels(s.loadPreviousLabels())
 	}
