@@ -4,6 +4,7 @@ import (
 	"context"
 	"strconv"
 
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -30,7 +31,7 @@ func savepointName(number int) string { return "idempotency_" + strconv.Itoa(num
 func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx) error {
 	depth := t.savepoints.neededDepth()
 	statement := Savepoint(depth + 1)
-	if depth < len(t.savepoints.stack) {
+	if depth < len(t.savepoints.stack) && !t.replacesTop(depth) {
 		// Only PostgreSQL's drivers all accept two statements in one call.
 		if t.Dialect.ErrorAbortsTx() {
 			statement = ReleaseSavepoint(depth+1) + "; " + statement
@@ -47,6 +48,13 @@ func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx) error {
 	t.savepoints.recordRelease(depth)
 	t.savepoints.stack = append(t.savepoints.stack, savepoint{owner: owner})
 	return nil
+}
+
+// replacesTop reports whether a new savepoint at index makes a release of the unowned ones unnecessary. MySQL deletes a savepoint
+// whose name is used again. In an exposed transaction, the release also detects that other code has ended it.
+func (t *Transaction) replacesTop(index int) bool {
+	isTop := index == len(t.savepoints.stack)-1
+	return isTop && t.Dialect.Syntax() == sqltext.MySQL && !t.isExposed()
 }
 
 // releaseUnowned releases the unowned savepoints at the top of the stack.
