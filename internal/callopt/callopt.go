@@ -21,7 +21,7 @@ type Settings struct {
 	// Earlier has the IDs under which the event may have been stored before.
 	Earlier Earlier
 
-	// Group lets concurrent deliveries of the inbox share one lookup and one commit.
+	// Group lets concurrent deliveries of the inbox share their statements.
 	Group delivery.Group
 }
 

@@ -11,12 +11,18 @@ import (
 // Group lets a delivery that has a Before function share statements with other deliveries: see inbox/groups.go. If a method
 // reports false, the delivery sends its own statements instead.
 type Group interface {
-	// IsFree reports that the key has no committed row.
-	IsFree(ctx context.Context) bool
+	// WasFree reports that the key had no committed row just before the delivery began.
+	WasFree() bool
 
 	// Commit stores the key and does the handler's work in one transaction, and reports whether that has committed. If so, the
 	// delivery does not call its handler. If not, Commit has had no effect, unless its error wraps store.ErrOutcomeUnknown.
 	Commit(ctx context.Context, digest []byte) (bool, error)
+}
+
+// isKnownFree reports that d.Group has found the key free, and that no delivery in this process may have stored it since.
+func (d *Delivery) isKnownFree() bool {
+	isOnlyDelivery := d.pass != nil && !d.pass.Queued() && !d.pass.RecentlyStored
+	return d.Group != nil && d.Group.WasFree() && isOnlyDelivery
 }
 
 // cancellationWait is the time for the server to release the keys of a cancelled statement.

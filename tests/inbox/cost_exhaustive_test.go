@@ -69,8 +69,8 @@ func TestPlansDoNotDependOnStatistics(t *testing.T) {
 			a.exec("VACUUM ANALYZE idempotency_keys_inbox")
 			plans = append(plans, worker.cachedPlans()...)
 
-			// There are two polls, four shared and three single statements for any message, and five for an ordering key.
-			requireEqual(t, "plans", len(plans), 28)
+			// There are two polls, five shared and three single statements for any message, and five for an ordering key.
+			requireEqual(t, "plans", len(plans), 30)
 			for _, plan := range plans {
 				readsWholeIndex := strings.Count(plan, "Scan using") > strings.Count(plan, "Index Cond")
 				if readsWholeIndex || regexp.MustCompile(`Seq Scan|Sort`).MatchString(plan) {
@@ -92,14 +92,16 @@ func (a *app) runSharedAndSingleStatements() {
 	caller.add("shared", "alone")
 	caller.runOnce()
 
-	// RunOnce never reserves two messages together.
+	// RunOnce never reserves two messages together, and the failure has removed the statement for one from the cache.
 	table, err := store.ParseTable("idempotency_keys")
 	requireNoError(a.t, err)
 	keys, err := backends.New(table).For(a.db.Name())
 	requireNoError(a.t, err)
 	e := store.Executor{Conn: a.limitToOneConnection(), Logger: a.db.Logger}
-	_, err = keys.Inbox().(store.InboxGroups).ReserveGroup(a.t.Context(), e, make([]store.Reservation, 2))
-	requireNoError(a.t, err)
+	for _, group := range [][]store.Reservation{{{}, {}}, {{}, {LookUpKey: true}}, {{LookUpKey: true}}} {
+		_, err = keys.Inbox().(store.InboxGroups).ReserveGroup(a.t.Context(), e, group)
+		requireNoError(a.t, err)
+	}
 }
 
 // cachedPlans returns the plans that the only connection of a has cached for the workers' statements.

@@ -144,7 +144,7 @@ func TestPanicAndDeadlineConcernOnlyTheirMessage(t *testing.T) {
 				if !strings.HasPrefix(call.EventID, "hasty") {
 					return ctx, nil
 				}
-				ctx, cancel := context.WithTimeout(ctx, 200*time.Microsecond) // This is usually during the lookup.
+				ctx, cancel := context.WithTimeout(ctx, 200*time.Microsecond)
 				return ctx, func(error) { cancel() }
 			},
 		}})
@@ -358,7 +358,7 @@ func TestEachKindOfFailedGroupIsLoggedOnce(t *testing.T) {
 		a := newApp(t, setup{})
 		worker, recorder := a.recording(inbox.Config{})
 		recorder.beforeQuery = func(s statement) error {
-			if strings.Contains(s.query, sharedLookup) {
+			if strings.Contains(s.query, sharedReservation) {
 				return io.ErrUnexpectedEOF
 			}
 			return nil

@@ -97,7 +97,11 @@ func (r *statementRecorder) recordWorker(t *testing.T, pool *sql.DB, keys store.
 	call("ReserveGroup", func() error {
 		return errorOf(groups.ReserveGroup(ctx, e, []store.Reservation{reservation, reservation}))
 	})
-	call("FindFreeKeys", func() error { return errorOf(groups.FindFreeKeys(ctx, e, []store.Key{id.Key})) })
+	call("ReserveGroup with a lookup", func() error {
+		withLookup := reservation
+		withLookup.LookUpKey = true
+		return errorOf(groups.ReserveGroup(ctx, e, []store.Reservation{withLookup, withLookup}))
+	})
 	call("CompleteGroup", func() error { return errorOf(groups.CompleteGroup(ctx, e, []store.Completion{completion})) })
 	call("Delete", func() error { return messages.Delete(ctx, e, id) })
 }

@@ -118,7 +118,7 @@ func TestRoundTripsOfEachEntryPoint(t *testing.T) {
 		{name: "inbox", postgres: 10, pipelined: 9, mysql: 30, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
 			return errors.Join(in.Add(db, inbox.Message{Source: "inbox", ID: id}), in.RunOnce(t.Context()))
 		}},
-		{name: "outbox", postgres: 7, pipelined: 7, mysql: 30, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
+		{name: "outbox", postgres: 6, pipelined: 6, mysql: 30, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
 			return errors.Join(in.Add(db, inbox.Message{Source: "outbox", ID: id}), in.RunOnce(t.Context()))
 		}},
 	}
