@@ -5,7 +5,6 @@ import (
 	"errors"
 	"slices"
 	"strconv"
-	"strings"
 )
 
 // Canonical returns the canonical form of the JSON value in body, for use in a digest. All encodings of a value have
@@ -28,7 +27,7 @@ func Canonical(body []byte, ignore []Pointer) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := writer{tokens: tokens, text: make([]byte, 0, len(body))}
+	w := writer{body: body, tokens: tokens, text: make([]byte, 0, len(body))}
 	if err := w.value(0, ignore); err != nil {
 		return nil, err
 	}
@@ -37,6 +36,7 @@ func Canonical(body []byte, ignore []Pointer) ([]byte, error) {
 
 // writer appends each token to a single buffer. Concatenating nested results instead would copy them at every level.
 type writer struct {
+	body   []byte
 	tokens []token
 	text   []byte
 
@@ -45,34 +45,33 @@ type writer struct {
 }
 
 type member struct {
-	name  string
-	value int // This is the index of the value's token.
+	name  []byte
+	index int // This is the index of the name's token. That of the value is next.
+}
+
+func (w *writer) source(index int) []byte {
+	return w.body[w.tokens[index].start:w.tokens[index].end]
 }
 
 func (w *writer) value(index int, ignore []Pointer) error {
-	text := w.tokens[index].text
-	switch {
-	case text == "[":
+	text := w.source(index)
+	switch text[0] {
+	case '[':
 		return w.array(index, ignore)
-	case text == "{":
+	case '{':
 		return w.object(index, ignore)
-	case strings.Contains(text, `\`):
-		decoded, err := unquote(text)
-		w.quote(decoded)
-		return err
-	default: // The token is already canonical, or is a number.
-		w.text = append(w.text, text...)
-		return nil
 	}
+	w.scalar(text)
+	return nil
 }
 
 func (w *writer) array(index int, ignore []Pointer) error {
 	w.text = append(w.text, '[')
 	position := 0
 	for element := index + 1; element < w.tokens[index].next; element = w.tokens[element].next {
-		var name string
+		var name []byte
 		if len(ignore) > 0 { // Otherwise, avoid allocating a string for each element.
-			name = strconv.Itoa(position)
+			name = strconv.AppendInt(nil, int64(position), 10)
 		}
 		if err := w.entry(len(w.text), name, element, ignore); err != nil {
 			return err
@@ -86,23 +85,19 @@ func (w *writer) array(index int, ignore []Pointer) error {
 func (w *writer) object(index int, ignore []Pointer) error {
 	outer := len(w.members)
 	for name := index + 1; name < w.tokens[index].next; name = w.tokens[name+1].next {
-		decoded, err := unquote(w.tokens[name].text)
-		if err != nil {
-			return err
-		}
-		w.members = append(w.members, member{name: decoded, value: name + 1})
+		w.members = append(w.members, member{name: unquote(w.source(name)), index: name})
 	}
 	members := w.members[outer:]
-	slices.SortFunc(members, func(a, b member) int { return strings.Compare(a.name, b.name) })
+	slices.SortFunc(members, func(a, b member) int { return bytes.Compare(a.name, b.name) })
 	w.text = append(w.text, '{')
 	for i, member := range members {
-		if i > 0 && member.name == members[i-1].name {
+		if i > 0 && bytes.Equal(member.name, members[i-1].name) {
 			return errors.New("canonjson: duplicate member name")
 		}
 		start := len(w.text)
-		w.quote(member.name)
+		w.scalar(w.source(member.index))
 		w.text = append(w.text, ':')
-		if err := w.entry(start, member.name, member.value, ignore); err != nil {
+		if err := w.entry(start, member.name, member.index+1, ignore); err != nil {
 			return err
 		}
 	}
@@ -113,7 +108,7 @@ func (w *writer) object(index int, ignore []Pointer) error {
 
 // entry writes the value of a member or element whose output begins at offset start. An ignored entry is written too,
 // so that it is validated, and is then truncated.
-func (w *writer) entry(start int, name string, value int, ignore []Pointer) error {
+func (w *writer) entry(start int, name []byte, value int, ignore []Pointer) error {
 	nested, ignored := descend(ignore, name)
 	err := w.value(value, nested)
 	w.text = append(w.text, ',')
@@ -127,11 +122,15 @@ func (w *writer) end(bracket byte) {
 	w.text = append(bytes.TrimSuffix(w.text, []byte(",")), bracket)
 }
 
-// quote writes a string literal with only the escapes that JSON requires.
-func (w *writer) quote(decoded string) {
+// scalar writes a string with only the escapes that JSON requires, and any other scalar unchanged.
+func (w *writer) scalar(text []byte) {
+	if !hasEscape(text) {
+		w.text = append(w.text, text...)
+		return
+	}
 	const hex = "0123456789abcdef"
 	w.text = append(w.text, '"')
-	for _, char := range []byte(decoded) {
+	for _, char := range unquote(text) {
 		switch {
 		case char < ' ':
 			w.text = append(w.text, '\\', 'u', '0', '0', hex[char>>4], hex[char&15])

@@ -37,11 +37,11 @@ func (p Pointer) Names() []string {
 
 // descend returns the pointers that lead into the named member or element, relative to it. It also reports whether a
 // pointer refers to that member or element itself.
-func descend(pointers []Pointer, name string) (nested []Pointer, matched bool) {
+func descend(pointers []Pointer, name []byte) (nested []Pointer, matched bool) {
 	if len(pointers) == 0 {
 		return nil, false
 	}
-	prefix := "/" + pointerEscaper.Replace(name)
+	prefix := "/" + pointerEscaper.Replace(string(name))
 	for _, pointer := range pointers {
 		rest, found := strings.CutPrefix(string(pointer), prefix)
 		switch {

@@ -134,7 +134,7 @@ var webhookMutants = []mutant{
 	{
 		name:  "duplicate-json-member-is-accepted",
 		file:  "internal/canonjson/canonical.go",
-		old:   "i > 0 && member.name == members[i-1].name",
+		old:   "i > 0 && bytes.Equal(member.name, members[i-1].name)",
 		new:   "i < 0",
 		pkg:   "internal/canonjson",
 		tests: []string{"TestCanonicalRejectsAmbiguousInput"},
