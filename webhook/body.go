@@ -13,19 +13,20 @@ import (
 
 const defaultMaxBody = 1 << 20
 
-// readBody reads a request body of at most limit bytes. A limit of 0 means defaultMaxBody.
-func readBody(w http.ResponseWriter, r *http.Request, limit int64) ([]byte, error) {
+// readBody returns prefix followed by a request body of at most limit bytes. A limit of 0 means defaultMaxBody.
+func readBody(prefix []byte, w http.ResponseWriter, r *http.Request, limit int64) ([]byte, error) {
 	if r.Body == nil { // Some adapters leave it nil, as does http.NewRequest in tests.
-		return nil, nil
+		return prefix, nil
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, cmp.Or(limit, defaultMaxBody)))
+	limited := http.MaxBytesReader(w, r.Body, cmp.Or(limit, defaultMaxBody))
+	text, err := io.ReadAll(io.MultiReader(bytes.NewReader(prefix), limited))
 	if err != nil {
 		return nil, bodyError(err)
 	}
-	if consumedEarlier(r, body) {
+	if consumedEarlier(r, text[len(prefix):]) {
 		return nil, errBodyConsumed
 	}
-	return body, nil
+	return text, nil
 }
 
 // bodyError translates an error from reading the request body.

@@ -93,7 +93,7 @@ var webhookMutants = []mutant{
 	{
 		name:  "query-is-not-in-the-payload",
 		file:  "webhook/idempotency_key.go",
-		old:   `r.URL.RawQuery+"\n"`,
+		old:   `r.URL.RawQuery + "\n"`,
 		new:   `"\n"`,
 		pkg:   "tests/webhook",
 		tests: []string{"TestEquivalentRequestsAreDeduplicated"},
