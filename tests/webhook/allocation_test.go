@@ -1,0 +1,73 @@
+package webhook_test
+
+import (
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/webhook"
+)
+
+// These tests are not parallel, because they count the allocations of the whole process.
+
+var largeBody = `{"id":"a","event_id":"a","api_app_id":"A1","data":"` + strings.Repeat("x", 4<<20) + `"}`
+
+// copiesOfLargeBody returns the memory that run allocates, as a multiple of the size of largeBody.
+func copiesOfLargeBody(run func()) float64 {
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	run()
+	runtime.ReadMemStats(&after)
+	return float64(after.TotalAlloc-before.TotalAlloc) / float64(len(largeBody))
+}
+
+func TestPresetsDoNotCopyTheBody(t *testing.T) {
+	body := []byte(largeBody)
+	for name, s := range senders {
+		verifiesWithLibrary := name == "standard" || name == "svix" || name == "gitlab" // That of Standard Webhooks copies the body.
+		if s.sender.Verify == nil || verifiesWithLibrary {
+			continue
+		}
+		r := httptest.NewRequest(http.MethodPost, "/", nil)
+		s.sign(r, "a", largeBody, time.Now())
+		copies := copiesOfLargeBody(func() {
+			if err := s.sender.Verify(r.Header, body); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+			if _, err := s.sender.ID(r.Header, body); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+		})
+		if copies > 0.5 {
+			t.Errorf("%s: got %.1f copies of the body, want none", name, copies)
+		}
+	}
+}
+
+func TestJSONDigestAllocatesOnlyTheCanonicalForm(t *testing.T) {
+	body := []byte(largeBody)
+	if copies := copiesOfLargeBody(func() { idempotency.JSONDigest().Sum(body) }); copies > 1.5 {
+		t.Errorf("got %.1f copies of the body, want 1", copies)
+	}
+}
+
+func TestIdempotencyKeyAllocatesNoMoreThanReadingTheBody(t *testing.T) {
+	t.Run("sqlite", func(t *testing.T) { // The subtests of testdb.Each are parallel.
+		protect := webhook.IdempotencyKey(open(t), sameOwner, webhook.MaxBody(int64(len(largeBody))))
+		handler := protect(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusCreated) }))
+		reading := copiesOfLargeBody(func() { io.ReadAll(strings.NewReader(largeBody)) })
+		serving := copiesOfLargeBody(func() {
+			if w := send(handler, http.MethodPost, "/?a=1", largeBody, "Idempotency-Key", "a"); w.Code != http.StatusCreated {
+				t.Errorf("got status %d, want 201", w.Code)
+			}
+		})
+		if serving > reading+0.5 {
+			t.Errorf("got %.1f copies of the body, want the %.1f of io.ReadAll", serving, reading)
+		}
+	})
+}
