@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
@@ -350,4 +351,35 @@ func TestDuplicateIsReplayedWhileItsEarlierIDIsInFlight(t *testing.T) {
 			holder.Release(nil)
 		}
 	}, testdb.RowLocks)
+}
+
+// On PostgreSQL, a batch keeps the locks of its duplicates.
+func TestStoredEarlierIDIsReplayedDuringABatchWithThatID(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{Config: idempotency.Config{Wait: -1}})
+		fixture.RequireNoError(t, fixture.ViaDo(db, "earlier e", fixture.NoopHandler))
+		outside := db.WithContext(idempotency.WithoutScope(t.Context()))
+		events := []idempotency.Event{{ID: "earlier e"}, {ID: "other"}}
+		_, err := idempotency.DoBatch(db, "s", events, func(*gorm.DB, []idempotency.Event) error {
+			return viaProcess(outside, "e", fixture.MustNotRun(t))
+		})
+		fixture.RequireNoError(t, err)
+	}, testdb.RowLocks)
+}
+
+func TestEarlierIDIsReplayedIfItsHolderCommitsDuringTheClaim(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		holder := fixture.HoldKey(t, fixture.OpenDB(t, fixture.DBOptions{DSN: dsn}), "s", "earlier e", nil)
+		release := sync.OnceFunc(func() { holder.Release(nil) })
+		db, trace := fixture.OpenTraced(t, fixture.DBOptions{DSN: dsn, Config: idempotency.Config{Wait: -1}})
+		trace.BeforeEach(func(_ *pgx.Conn, statement string) {
+			if isPeek := strings.Contains(statement, "pg_class WHERE oid"); isPeek {
+				release()
+			}
+		})
+		fixture.RequireNoError(t, viaProcess(db, "e", fixture.MustNotRun(t)))
+	}, testdb.PostgreSQL)
 }

@@ -306,7 +306,10 @@ func testHolder(f *fixture) {
 		return holder
 	}
 	key := f.key("é")
-	tx := f.hold(key)
+	tx := f.newCall().begin()
+	_, err := tx.Claim(key, digestOf(key), "earlier")
+	f.noError("Claim", err)
+	wantEqual(f, "Holder of the earlier ID", holderOf(f.key("earlier")), nil)
 	wantEqual(f, "Holder of another event", holderOf(f.key("other")), nil)
 	wantEqual(f, "Holder in another source", holderOf(store.Key{Source: "other", EventID: key.EventID}), nil)
 
