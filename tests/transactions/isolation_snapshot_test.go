@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/snapshottest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
@@ -368,18 +370,39 @@ func TestStoredEarlierIDIsReplayedDuringABatchWithThatID(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-func TestEarlierIDIsReplayedIfItsHolderCommitsDuringTheClaim(t *testing.T) {
+// The holder commits before each statement in turn. Above READ COMMITTED, that can be after the transaction's snapshot.
+func TestEarlierIDIsNotMissedWheneverItsHolderCommits(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		dsn := testdb.Of(t).DSN(t)
-		holder := fixture.HoldKey(t, fixture.OpenDB(t, fixture.DBOptions{DSN: dsn}), "s", "earlier e", nil)
-		release := sync.OnceFunc(func() { holder.Release(nil) })
-		db, trace := fixture.OpenTraced(t, fixture.DBOptions{DSN: dsn, Config: idempotency.Config{Wait: -1}})
-		trace.BeforeEach(func(_ *pgx.Conn, statement string) {
-			if isPeek := strings.Contains(statement, "pg_class WHERE oid"); isPeek {
+		for _, setup := range []struct {
+			connectionLevel string
+			level           sql.IsolationLevel
+		}{
+			{connectionLevel: "read committed"},
+			{connectionLevel: "read committed", level: sql.LevelRepeatableRead},
+			{connectionLevel: "serializable", level: idempotency.ConnectionIsolation},
+		} {
+			dsn := testdb.Of(t).DSN(t)
+			other := fixture.OpenDB(t, fixture.DBOptions{DSN: dsn})
+			config := idempotency.Config{Isolation: setup.level, Wait: -1}
+			db, trace := fixture.OpenTraced(t, fixture.DBOptions{DSN: dsn, MaxConns: 1, Config: config})
+			fixture.MustExec(t, db, "SET default_transaction_isolation = '"+setup.connectionLevel+"'")
+			for position := range 10 {
+				id := fmt.Sprint(position)
+				holder := fixture.HoldKey(t, other, "s", "earlier "+id, nil)
+				release := sync.OnceFunc(func() { holder.Release(nil) })
+				var sent atomic.Int64
+				trace.BeforeEach(func(*pgx.Conn, string) {
+					if sent.Add(1) > int64(position) {
+						release()
+					}
+				})
+				if err := viaProcess(db, id, fixture.MustNotRun(t)); err != nil {
+					fixture.AssertError(t, err, store.ErrEarlierInFlight) // An endpoint retries only this kind of ErrInFlight.
+				}
 				release()
+				fixture.AssertNoError(t, viaProcess(db, id, fixture.MustNotRun(t)))
 			}
-		})
-		fixture.RequireNoError(t, viaProcess(db, "e", fixture.MustNotRun(t)))
+		}
 	}, testdb.PostgreSQL)
 }
