@@ -8,7 +8,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 const (
@@ -103,7 +103,7 @@ func (d delivery) shouldRetry(last attemptResult, retries int) bool {
 		return idempotency.Transient(last.err)
 	}
 	switch {
-	case errors.Is(last.err, store.ErrEarlierInFlight), isBlockedClaim(last.err):
+	case errors.Is(last.err, verdict.ErrEarlierInFlight), isBlockedClaim(last.err):
 		return true
 	case errors.Is(last.err, idempotency.ErrInFlight):
 		// A previous attempt that lost its connection holds the key until the server notices.

@@ -32,6 +32,10 @@ var (
 	ErrUndecodable = errors.New("idempotency: cannot decode the response body")
 )
 
+// ErrEarlierInFlight is the error for store.EarlierLocked. It is a failure that an endpoint retries, because the holder may be
+// processing another event that has the same earlier ID.
+var ErrEarlierInFlight = fmt.Errorf("%w under its earlier ID", store.ErrInFlight)
+
 // Mark is embedded in an error that only classifies the one that it wraps. Operators are not shown its type.
 type Mark struct{}
 

@@ -19,9 +19,9 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/store/mysql"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/snapshottest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -398,7 +398,7 @@ func TestEarlierIDIsNotMissedWheneverItsHolderCommits(t *testing.T) {
 					}
 				})
 				if err := viaProcess(db, id, fixture.MustNotRun(t)); err != nil {
-					fixture.AssertError(t, err, store.ErrEarlierInFlight) // An endpoint retries only this kind of ErrInFlight.
+					fixture.AssertError(t, err, verdict.ErrEarlierInFlight) // An endpoint retries only this kind of ErrInFlight.
 				}
 				release()
 				fixture.AssertNoError(t, viaProcess(db, id, fixture.MustNotRun(t)))
