@@ -10,7 +10,7 @@ import (
 var omitted = map[string]*regexp.Regexp{
 	"round-trips":             regexp.MustCompile(`MariaDB`),
 	"earlier-id":              regexp.MustCompile(`MariaDB|Shopify|Slack`),
-	"entry-points":            regexp.MustCompile(`^MySQL|^MariaDB(, local|.*(Do$|Value|goroutine|Handler|EventID|Key|gin|Echo|Fiber|gRPC|OpenTelemetry|outbox))`),
+	"entry-points":            regexp.MustCompile(`^MySQL|^MariaDB.*(Do$|Value|goroutine|Handler|EventID|Key|gin|Echo|Fiber|gRPC|OpenTelemetry)`),
 	"inbox":                   regexp.MustCompile(`local$`),
 	"inbox-round-trips":       regexp.MustCompile(`MariaDB`),
 	"inbox-drain-round-trips": regexp.MustCompile(`MariaDB|Add`),
