@@ -71,7 +71,7 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 func (d delivery) options() []idempotency.Option {
 	earlier := callopt.Earlier{Shared: d.earlierIDShared}
 	for _, id := range d.earlierIDs {
-		if id != "" && id != d.id && idempotency.ValidateKey(d.source, id) == nil {
+		if id != d.id && idempotency.ValidateKey(d.source, id) == nil {
 			earlier.IDs = append(earlier.IDs, id)
 		}
 	}

@@ -24,6 +24,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/pipeline"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 	"github.com/gorm-idempotency/idempotency/tickets"
+	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // The guarantees hold on a Citus cluster if the table is distributed by event_id. See testdb.Citus.
@@ -44,6 +45,7 @@ func TestCitus(t *testing.T) {
 	t.Run("commit", commitOnCitus)
 	t.Run("held", heldKeysOnCitus)
 	t.Run("held without locks", unlockedKeysOnCitus)
+	t.Run("earlier ID", earlierIDOnCitus)
 	t.Run("long transaction", longTransactionOnCitus)
 	t.Run("sweep", sweepOnCitus)
 	t.Run("failures", failuresOnCitus)
@@ -56,6 +58,30 @@ func TestCitus(t *testing.T) {
 func openCitus(t *testing.T) *gorm.DB {
 	t.Helper()
 	return fixture.OpenDB(t, fixture.DBOptions{Dialector: postgres.Open(testdb.Citus(t).DSN(t))})
+}
+
+// earlierIDOnCitus checks that the claim tries the lock of an earlier ID on the coordinator, where its holder has it.
+func earlierIDOnCitus(t *testing.T) {
+	db := openCitus(t)
+	sender := fixture.TrustedSender
+	sender.EarlierID = func(_ http.Header, body []byte) (string, error) { return "earlier " + string(body), nil }
+	for _, level := range []sql.IsolationLevel{sql.LevelDefault, sql.LevelRepeatableRead} {
+		process := func(id string, handler func(*gorm.DB) error) error {
+			event := webhook.Event{ID: id, Body: []byte(id)}
+			_, err := webhook.Process(db, sender, event, handler, idempotency.WithTxOptions(&sql.TxOptions{Isolation: level}))
+			return err
+		}
+		held := "held " + level.String()
+		holder := fixture.HoldKey(t, db, "s", "earlier "+held, []byte(held))
+		fixture.AssertError(t, process(held, fixture.MustNotRun(t)), idempotency.ErrInFlight)
+		holder.Release(nil)
+		fixture.AssertNoError(t, process(held, fixture.MustNotRun(t)))
+
+		fresh := "né " + level.String()
+		fixture.AssertNoError(t, process(fresh, fixture.PlaceOrder(fresh)))
+		fixture.AssertNoError(t, process(fresh, fixture.MustNotRun(t)))
+		fixture.AssertOrderCount(t, db, fresh, 1)
+	}
 }
 
 // commitOnCitus checks that the workers, which store the keys, do not commit before the coordinator, which stores the

@@ -76,6 +76,15 @@ func TestPlaceholderIsNoEarlierID(t *testing.T) {
 	})
 }
 
+func TestInvalidEarlierIDIsIgnored(t *testing.T) {
+	eachEntryPoint(t, setup{}, func(t *testing.T, a *app, enter entryPoint) {
+		sender := webhook.GitHub(secret)
+		sender.EarlierID = func(http.Header, []byte) (string, error) { return "a\x00b", nil }
+		requireEqual(t, "settled", enter(a, sender, gitHubRequest(t, "1", "{}"), "1"), true)
+		a.requireOrders("1")
+	})
+}
+
 func TestStoredPlaceholderRemainsReachable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -109,6 +109,11 @@ func TestRoundTripsOfEachEntryPoint(t *testing.T) {
 		{name: "webhook with an earlier ID", postgres: 5, pipelined: 4, mysql: 7, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
 			return viaEndpoint(db, withEarlierID, id)
 		}},
+		{name: "earlier ID at REPEATABLE READ", postgres: 9, pipelined: 6, mysql: 12, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+			event := webhook.Event{Header: http.Header{"Idempotency-Key": {id}}}
+			_, err := webhook.Process(db, withEarlierID, event, write, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead}))
+			return err
+		}},
 		{name: "Idempotency-Key", postgres: 6, pipelined: 3, mysql: 7, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
 			return viaMiddleware(db, id)
 		}},

@@ -355,6 +355,21 @@ func TestDuplicateIsReplayedWhileItsEarlierIDIsInFlight(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
+// The recipe for work that several hooks share relies on this.
+func TestEarlierIDIsFreeInAnotherSource(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{Config: idempotency.Config{Wait: -1}})
+		outside := db.WithContext(idempotency.WithoutScope(t.Context()))
+		fixture.RequireNoError(t, viaProcess(db, "e", func(*gorm.DB) error {
+			fixture.AssertError(t, fixture.ViaDo(outside, "earlier e", fixture.MustNotRun(t)), idempotency.ErrInFlight)
+			_, err := idempotency.Do(outside, "other", "earlier e", nil, fixture.WriteOrder)
+			return err
+		}))
+		fixture.AssertOrderCount(t, db, "e", 1)
+	}, testdb.PostgreSQL)
+}
+
 // On PostgreSQL, a batch keeps the locks of its duplicates.
 func TestStoredEarlierIDIsReplayedDuringABatchWithThatID(t *testing.T) {
 	t.Parallel()
