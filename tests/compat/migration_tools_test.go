@@ -33,7 +33,7 @@ import (
 // These tests follow the manual's instructions for Atlas and golang-migrate.
 const (
 	schemaPage    = "../../docs/reference/schema.md"
-	upgradingPage = "../../docs/reference/upgrading.md"
+	upgradingPage = "../../UPGRADING.md"
 )
 
 func TestAtlasInspectsNewInstallations(t *testing.T) {
