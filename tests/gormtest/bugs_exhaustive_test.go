@@ -126,7 +126,7 @@ func (code shopCode) run(t *testing.T, tool string) *toolOutcome {
 	return runTool(t, func(t testing.TB) { shopTools[tool](t, application, code) })
 }
 
-// plantedBug is a row of "Which test finds which bug" in docs/reference/testing.md.
+// plantedBug is a bug with the tools that find or miss it. "Which test finds which bug" in docs/testing.md summarizes these.
 type plantedBug struct {
 	wrong, correct shopCode
 
