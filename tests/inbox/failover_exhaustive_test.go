@@ -95,7 +95,7 @@ func failoverDSN(t *testing.T, primary, standby *pgserver.Server) string {
 	t.Helper()
 	manual, err := os.ReadFile("../../docs/reference/databases.md")
 	requireNoError(t, err)
-	printed := regexp.MustCompile(`postgres://user:password@db1:5432,db2:5432/shop[^"]*`).FindString(string(manual))
+	printed := regexp.MustCompile(`postgres://user:password@db1:5432,db2:5432/shop\S*`).FindString(string(manual))
 	if printed == "" {
 		t.Fatal("the manual has no DSN with two servers")
 	}
