@@ -19,7 +19,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// This file is a copy of the manual's code, which TestCodeIsAsPrinted checks. Statements have a function around them.
+// This file has the code that the manual prints or describes. TestCodeIsAsPrinted compares the printed parts. Statements have a
+// function around them.
 
 func serveOrder(w http.ResponseWriter, r *http.Request, gormDB *gorm.DB, shop *Shop, eventID string, body []byte) {
 	ctx := context.WithoutCancel(r.Context()) // Finish even if the sender stops waiting.

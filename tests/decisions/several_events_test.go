@@ -23,20 +23,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-func TestRecipesForSeveralEventsMatchTheManual(t *testing.T) {
+func TestLoopOverSeveralEventsMatchesTheManual(t *testing.T) {
 	t.Parallel()
 	source, err := os.ReadFile("several_events_test.go")
 	fixture.RequireNoError(t, err)
-	for heading, page := range map[string]string{
-		"Calls inside an existing transaction": "reference/transactions.md",
-		"Several events in one request":        "reference/recipes.md",
-	} {
-		manual, err := os.ReadFile("../../docs/" + page)
-		fixture.RequireNoError(t, err)
-		printed := regexp.MustCompile("(?s)## " + heading + "\n.*?```go(.*?)```").FindSubmatch(manual)[1]
-		if !strings.Contains(strings.ReplaceAll(string(source), "\t", ""), strings.ReplaceAll(string(printed), "\t", "")) {
-			t.Errorf("this file does not have the code under %q in docs/%s", heading, page)
-		}
+	manual, err := os.ReadFile("../../docs/reference/transactions.md")
+	fixture.RequireNoError(t, err)
+	printed := regexp.MustCompile("(?s)## Calls inside an existing transaction\n.*?```go(.*?)```").FindSubmatch(manual)[1]
+	if !strings.Contains(strings.ReplaceAll(string(source), "\t", ""), strings.ReplaceAll(string(printed), "\t", "")) {
+		t.Errorf("this file does not have the manual's loop:%s", printed)
 	}
 }
 

@@ -41,14 +41,16 @@ func TestLinksResolve(t *testing.T) {
 	}
 }
 
-// Every page that a comment, an error or a help text refers to exists.
+// Every page that a comment, an error, a help text or an alert refers to exists.
 func TestSourceRefersToExistingPages(t *testing.T) {
 	t.Parallel()
 	texts := documents(t)
-	for file, source := range repositoryFiles(t, ".go") {
-		for _, match := range pageReference.FindAllStringSubmatch(source, -1) {
-			if !targetExists(texts, match[1], match[2]) {
-				t.Errorf("%s: no page %s", file, match[0])
+	for _, extension := range []string{".go", ".sql", ".yml"} {
+		for file, source := range repositoryFiles(t, extension) {
+			for _, match := range pageReference.FindAllStringSubmatch(source, -1) {
+				if !targetExists(texts, match[1], match[2]) {
+					t.Errorf("%s: no page %s", file, match[0])
+				}
 			}
 		}
 	}

@@ -99,7 +99,7 @@ func exportedNames(t *testing.T) nameSet {
 	for _, importPath := range []string{
 		module, module + "/doctor", module + "/gormtest", module + "/migrations", module + "/pipeline", module + "/tickets", module + "/webhook",
 		module + "/inbox", module + "/internal/delivery", module + "/internal/txscope", module + "/internal/store/postgres", module + "/internal/store",
-		"context", "database/sql/driver", "errors", "fmt", "net/http", "regexp", "sync", "time",
+		"context", "database/sql", "database/sql/driver", "errors", "fmt", "net/http", "regexp", "sync", "time",
 		"gorm.io/driver/postgres", "gorm.io/gorm", "gorm.io/gorm/schema", "github.com/DATA-DOG/go-sqlmock",
 	} {
 		pkg, err := compiled.Import(importPath)
