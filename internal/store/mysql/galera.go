@@ -23,6 +23,7 @@ import (
 //
 // By default, the driver prepares every statement that has arguments. On Galera, this file prepares such a query instead,
 // and checks that the transaction is still open before it runs. A later check would miss a stored function that writes.
+// Turning autocommit off is no alternative: a handler could still skip an event because it misses a row that it has written.
 //
 // The queries of a handler, and of a joined claim, get here through package sharedtx. The library's other queries get here
 // through guarded. The application's queries in its own transaction never get here, so checkCallerTx keeps keys and messages
