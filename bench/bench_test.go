@@ -108,7 +108,7 @@ func TestShortRunMeasuresEverything(t *testing.T) {
 		}
 	}
 
-	for name := range omitted {
+	for name := range shownRows {
 		assertPageHasExcerpt(t, tables[name])
 	}
 

@@ -1,39 +1,34 @@
 package main
 
-import (
-	"regexp"
-	"slices"
-)
+import "regexp"
 
-// omitted matches the rows and columns that the documentation leaves out of a table, because they repeat others.
-// It must not match a row in which the library does worst.
-var omitted = map[string]*regexp.Regexp{
-	"round-trips":             regexp.MustCompile(`MariaDB`),
-	"earlier-id":              regexp.MustCompile(`MariaDB|Shopify|Slack`),
-	"entry-points":            regexp.MustCompile(`^MySQL|^MariaDB.*(Do$|Value|goroutine|Handler|EventID|Key|gin|Echo|Fiber|gRPC|OpenTelemetry)`),
-	"inbox":                   regexp.MustCompile(`local$`),
-	"inbox-round-trips":       regexp.MustCompile(`MariaDB`),
-	"inbox-drain-round-trips": regexp.MustCompile(`MariaDB|Add`),
+// shownRows matches the rows that the documentation shows of a table. A table without an entry is shown whole. A pattern
+// must match the cases in which the library does worst.
+var shownRows = map[string]*regexp.Regexp{
+	"response":            regexp.MustCompile(`, durable$|^SQLite in pure Go`), // The plot needs the durable rows.
+	"no-response":         regexp.MustCompile(`^(PostgreSQL|MySQL|SQLite in pure Go), local$`),
+	"batch":               regexp.MustCompile(`^(PostgreSQL|MySQL|MariaDB|SQLite with cgo), local$`),
+	"throughput":          regexp.MustCompile(`^PostgreSQL,|^(MySQL|MariaDB), quiet$`),
+	"round-trips":         regexp.MustCompile(`^(PostgreSQL|MySQL).*, (hand-written|library)$`),
+	"entry-points":        regexp.MustCompile(`^PostgreSQL, local: .*(Do$|Stripe|Standard|Key$|gin|Fiber|inbox)|^MariaDB, local: inbox$`),
+	"storage":             regexp.MustCompile(`of (60|900) bytes$`),
+	"inbox-river":         riverRows,
+	"inbox-river-network": riverRows,
 }
+
+var riverRows = regexp.MustCompile(`^handler × 1$|× 100$`)
 
 // excerpt returns the part of the table that the documentation shows.
 func (t *table) excerpt() *table {
-	omit, ok := omitted[t.Name]
+	pattern, ok := shownRows[t.Name]
 	if !ok {
 		return t
 	}
-	shown := &table{Name: t.Name, Title: t.Title, Columns: slices.DeleteFunc(slices.Clone(t.Columns), omit.MatchString)}
+	shown := &table{Name: t.Name, Title: t.Title, Columns: t.Columns}
 	for _, r := range t.Rows {
-		if omit.MatchString(r.Name) {
-			continue
+		if pattern.MatchString(r.Name) {
+			shown.add(r.Name, r.Values...)
 		}
-		var values []spread
-		for i, column := range t.Columns {
-			if !omit.MatchString(column) {
-				values = append(values, r.Values[i])
-			}
-		}
-		shown.add(r.Name, values...)
 	}
 	return shown
 }

@@ -27,11 +27,11 @@ func TestPlotIsUpToDate(t *testing.T) {
 }
 
 func TestUpdateReplacesOnlyTheMeasuredTable(t *testing.T) {
-	for name, file := range map[string]string{"throughput": summaryFile, "joined": detailsFile} {
+	for name, file := range map[string]string{"throughput": summaryFile, "batches": detailsFile} {
 		t.Run(name, func(t *testing.T) {
 			want := committedPages(t)
 			root := writePages(t, want)
-			measured := &table{Columns: []string{"ms"}, Rows: []row{{Name: "new row", Values: []spread{exactly(1.5)}}}}
+			measured := &table{Columns: []string{"ms"}, Rows: []row{{Name: "PostgreSQL, new row", Values: []spread{exactly(1.5)}}}}
 			m := benchmark{name: name, run: oneTable(func(*bench) (*table, error) { return measured, nil })}
 			if err := shortBench(t).update(root, []benchmark{m}, func(*table) error { return nil }); err != nil {
 				t.Fatal(err)
@@ -67,38 +67,42 @@ func TestUpdateRejectsAMissingOrRepeatedMarker(t *testing.T) {
 	assertDocuments(t, root, pages)
 }
 
-func TestUpdateOmitsRowsAndColumns(t *testing.T) {
+func TestUpdateOmitsRows(t *testing.T) {
 	root := writePages(t, committedPages(t))
-	measured := &table{Columns: []string{"Add", "workers"}}
-	measured.add("MariaDB", exactly(1), exactly(2))
-	measured.add("MySQL", exactly(3), exactly(4))
-	m := benchmark{name: "inbox-drain-round-trips", run: oneTable(func(*bench) (*table, error) { return measured, nil })}
+	measured := &table{Columns: []string{"batch"}}
+	measured.add("MariaDB, library", exactly(1))
+	measured.add("MySQL, library", exactly(2))
+	m := benchmark{name: "round-trips", run: oneTable(func(*bench) (*table, error) { return measured, nil })}
 	if err := shortBench(t).update(root, []benchmark{m}, func(*table) error { return nil }); err != nil {
 		t.Fatal(err)
 	}
-	want := &table{Columns: []string{"workers"}}
-	want.add("MySQL", exactly(4))
+	want := &table{Columns: measured.Columns}
+	want.add("MySQL, library", exactly(2))
 	if _, got, _, err := page(document(t, root, detailsFile)).cut(m.name); err != nil || got != want.String() {
 		t.Errorf("got\n%s\nwant\n%s\n%v", got, want, err)
 	}
 }
 
-// assertPageHasExcerpt checks that the documented table has no row or column that an update would omit.
+// assertPageHasExcerpt checks that an update would neither omit a row of the documented table, nor add one.
 func assertPageHasExcerpt(t *testing.T, measured *table) {
 	t.Helper()
 	_, p, err := findPage(repositoryRoot, measured.Name)
 	if err != nil {
 		t.Fatal(err)
 	}
-	rows, err := p.medians(measured.Name)
+	documented, err := p.medians(measured.Name)
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := len(measured.excerpt().Columns)
-	for name, figures := range rows {
-		delete(figures, "") // A row's name may start with a number.
-		if omitted[measured.Name].MatchString(name) || len(figures) > want {
-			t.Errorf("%s: an update would omit all or part of the row %q", measured.Name, name)
+	delete(documented, "---") // This is the line below the header.
+	for name := range documented {
+		if !shownRows[measured.Name].MatchString(name) {
+			t.Errorf("%s: an update would omit the row %q", measured.Name, name)
+		}
+	}
+	for _, r := range measured.excerpt().Rows {
+		if _, ok := documented[r.Name]; !ok {
+			t.Errorf("%s: an update would add the row %q", measured.Name, r.Name)
 		}
 	}
 }
