@@ -50,7 +50,7 @@ func IdempotencyKey(db *gorm.DB, caller func(fiber.Ctx) string, opts ...webhook.
 // [webhook.EventID] describes which responses commit, and the options.
 //
 // To verify the signature of a multipart form, set Fiber's DisablePreParseMultipartForm. Otherwise Fiber discards the
-// bytes that were signed.
+// bytes that were signed. Changing that setting changes the digest of such forms, so retries of earlier ones can get 422.
 //
 // EventID panics if db does not have the plugin or sender is invalid.
 func EventID(db *gorm.DB, sender webhook.Sender, opts ...idempotency.Option) fiber.Handler {

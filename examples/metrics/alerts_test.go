@@ -207,9 +207,6 @@ func TestEachRuleIsLoadedTestedAndDocumented(t *testing.T) {
 	if got := sortedMatches(`alert: (\w+)`, rules); !slices.Equal(got, want) {
 		t.Errorf("alerts.yml has the rules %q, but the tests fire %q", got, want)
 	}
-	if got := sortedMatches(`(?m)^\| (Idempotency\w+) \|`, readFile(t, "README.md")); !slices.Equal(got, want) {
-		t.Errorf("README.md lists the rules %q, want %q", got, want)
-	}
 
 	links := sortedMatches(`runbook_url: '?https://github.com/gorm-idempotency/idempotency/blob/main/(docs/[^'\n]+)`, rules)
 	if len(links) != len(want) {

@@ -207,7 +207,7 @@ func TestAlertForDeletedKeysTellsDatabasesApart(t *testing.T) {
 	}
 }
 
-// If only the labels of a process tell two databases apart, they share the alert. README.md describes the false one.
+// If only the labels of a process tell two databases apart, they share the alert.
 func TestAlertForDeletedKeysIsNotHiddenByAnotherDatabase(t *testing.T) {
 	t.Parallel()
 	const end = 3 * time.Hour
