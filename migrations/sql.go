@@ -8,6 +8,10 @@ import "embed"
 //
 // It does not include the migrations of [WithInbox]. Use [Export] or [SQL] for those.
 //
+// Run the files with the version table idempotency_goose_version, because goose would skip those whose numbers your own
+// migrations have. Unlike [Up], they do not check whether you have your own table named idempotency_keys, which a rollback
+// would drop.
+//
 //go:embed *.sql mysql/*.sql sqlite/*.sql
 var FS embed.FS
 

@@ -1,22 +1,6 @@
 // Package idempotencygrpc provides a gRPC server interceptor that processes a unary call once per idempotency key.
 //
-// # Stored format
-//
-// Later versions will continue to read this format:
-//   - The source is "grpc".
-//   - The event ID is the full method, the caller quoted with [strconv.QuoteToASCII], and the key, as in
-//     /shop.v1.Orders/Create "c1" key-1. If the part before the key's space exceeds 512 bytes, its SHA-256 sum in hexadecimal
-//     replaces it.
-//   - The digest is "protobuf-v1:" and the SHA-256 sum of the request's wire encoding, with fields sorted by number and map
-//     entries by their encoded keys. It does not cover metadata. Config.Digest and SourceConfig.Digest do not apply.
-//   - The status is 200, and the body is the response in the protobuf wire format, with Content-Type application/x-protobuf.
-//   - Message-Type is the response's full name, and is absent for an untyped nil. It is used only if the method has no
-//     registered descriptor, so a response type can be renamed.
-//   - Header-<name> and Trailer-<name> hold the metadata, in padded base64 if the name ends in -bin. set-cookie is not stored.
-//
-// # Imports
-//
-// The package may import gRPC, protobuf, GORM, the library's public API, and its packages verdict, txscope and logline.
+// It may import gRPC, protobuf, GORM, the library's public API, and its packages verdict, txscope and logline.
 package idempotencygrpc
 
 import (

@@ -16,8 +16,8 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// These constants define the stored format, which the package comment describes. Rows in this format must remain
-// readable: a new format needs a new content type.
+// These constants define the stored format, which README.md describes. Rows in this format must remain readable: a
+// new format needs a new content type.
 const (
 	storedStatus      = 200
 	contentTypeField  = "Content-Type"
