@@ -8,6 +8,9 @@ import (
 // The keys and messages of earlier formats have no marks of their endpoint, so they deduplicate for every secret.
 func TestStoredEventsOfAnyEndpoint(t *testing.T) {
 	eachFormat(t, func(t *testing.T, release, current process) {
+		if release.supports("marks") {
+			t.Skip("the release marks its keys")
+		}
 		release.cli("migrate", "up", "--inbox")
 		release.requireStripe("handle", "old", "evt_1", "200")
 		release.requireStripe("store", "old", "evt_2", "200")
@@ -23,24 +26,30 @@ func TestStoredEventsOfAnyEndpoint(t *testing.T) {
 	}, "inbox")
 }
 
-// The last release replays keys with marks, and processes messages with them, as during a deploy or after a rollback.
-func TestRollbackKeepsMarkedEvents(t *testing.T) {
-	withLastRelease(t, func(t *testing.T, release, current process) {
-		current.cli("migrate", "up", "--inbox")
-		current.requireStripe("handle", "billing", "evt_1", "200")
-		current.requireStripe("handle", "analytics", "evt_1", "500")
-		current.requireStripe("store", "billing", "evt_2", "200")
-		keys := current.db.snapshot(t, "idempotency_keys")
+func TestStoredMarkedEvents(t *testing.T) { eachFormat(t, requireMarksKept, "marks") }
 
-		release.requireStripe("handle", "billing", "evt_1", "200")
-		release.cli("show", "stripe", "evt_1")
-		current.db.requireUnchanged(t, keys)
-		release.requireStripe("store", "billing", "evt_1", "200")
-		release.requireStripe("store", "billing", "evt_2", "200")
-		release.run("inbox", "stripe", "run", "billing")
-		current.requireStripe("handle", "billing", "evt_2", "200")
-		current.requireSettled(2)
-	})
+func TestRollbackKeepsMarkedEvents(t *testing.T) {
+	withLastRelease(t, func(t *testing.T, release, current process) { requireMarksKept(t, current, release) })
+}
+
+// requireMarksKept checks that the keys and messages of the first version deduplicate in the second, but only for their own endpoint.
+func requireMarksKept(t *testing.T, first, second process) {
+	first.cli("migrate", "up", "--inbox")
+	first.requireStripe("handle", "billing", "evt_1", "200")
+	first.requireStripe("store", "billing", "evt_2", "200")
+	keys := first.db.snapshot(t, "idempotency_keys")
+
+	second.cli("migrate", "up", "--inbox")
+	second.requireStripe("handle", "billing", "evt_1", "200")
+	second.requireStripe("handle", "analytics", "evt_1", "500")
+	second.cli("show", "stripe", "evt_1")
+	second.db.requireUnchanged(t, keys)
+	second.requireStripe("store", "billing", "evt_1", "200")
+	second.requireStripe("store", "billing", "evt_2", "200")
+	second.run("inbox", "stripe", "run", "billing")
+	first.requireStripe("handle", "billing", "evt_2", "200")
+	second.requireStripe("handle", "analytics", "evt_2", "500")
+	second.requireSettled(2)
 }
 
 func (p process) requireStripe(action, secret, id, status string) {
