@@ -51,7 +51,7 @@ func newShopOn(t *testing.T, dialector gorm.Dialector, config idempotency.Config
 	pool, err := db.DB()
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
-	requireNoError(t, db.Use(idempotency.New(config)))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(t, config))))
 	requireNoError(t, db.AutoMigrate(&order{}))
 	return &shop{t: t, db: db, log: text}
 }

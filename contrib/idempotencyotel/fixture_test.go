@@ -69,7 +69,7 @@ func connect(t testing.TB, dsn string, config idempotency.Config) *gorm.DB {
 	pool, err := db.DB()
 	noError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
-	noError(t, db.Use(idempotency.New(config)))
+	noError(t, db.Use(idempotency.New(testdb.Configure(t, config))))
 	noError(t, db.AutoMigrate(&order{}))
 	return db
 }

@@ -1,6 +1,7 @@
 package idempotencyotel_test
 
 import (
+	"database/sql"
 	"strings"
 	"sync"
 	"testing"
@@ -73,7 +74,7 @@ func inspectTwice(t *testing.T, database testdb.Database, dsn string, requests [
 	db, err := gorm.Open(database.PoolDialector(link.Pool), &gorm.Config{Logger: logger.Discard})
 	noError(t, err)
 	sources := map[string]idempotency.SourceConfig{"shop": {RetryHorizon: time.Hour}}
-	noError(t, db.Use(idempotency.New(idempotency.Config{Sources: sources})))
+	noError(t, db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{Sources: sources}))))
 	tel := newTelemetry(t)
 	tel.observeTable(db)
 
@@ -98,7 +99,7 @@ func TestLastingProblemOfATableIsReportedOnce(t *testing.T) {
 		pool, err := db.DB()
 		noError(t, err)
 		defer pool.Close()
-		noError(t, db.Use(idempotency.New(idempotency.Config{})))
+		noError(t, db.Use(idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})))
 		noError(t, db.Exec("DROP TABLE idempotency_keys_failures").Error)
 		tel := newTelemetry(t)
 		tel.observeTable(db)

@@ -357,7 +357,7 @@ func openService(t *testing.T, dsn string) (*gorm.DB, http.Handler) {
 		if err != nil {
 			return nil, err
 		}
-		return gormDB, gormDB.Use(idempotency.New(config))
+		return gormDB, gormDB.Use(idempotency.New(testdb.Configure(t, config)))
 	})
 	if err != nil {
 		t.Fatal(err)

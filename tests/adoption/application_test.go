@@ -188,7 +188,7 @@ type application struct {
 func newApplication(t *testing.T, d *database, isolation sql.IsolationLevel) *application {
 	t.Helper()
 	app := &application{gormDB: openPool(t, d.dsn), mailer: d, charge: d.charge, jobs: make(chan func())}
-	requireNoError(t, app.gormDB.Use(idempotency.New(testdb.Configure(idempotency.Config{Isolation: isolation}))))
+	requireNoError(t, app.gormDB.Use(idempotency.New(testdb.Configure(t, idempotency.Config{Isolation: isolation}))))
 
 	var err error
 	app.outbox, err = inbox.New(app.gormDB, inbox.Config{})

@@ -31,16 +31,6 @@ type scenario struct {
 	remedies, twins []program
 }
 
-// atReadCommitted makes the choice that the manual requires on MySQL for a handler that looks as if it relied on gap locks.
-func (s scenario) atReadCommitted() scenario {
-	for _, programs := range [][]program{s.remedies, s.twins} {
-		for i := range programs {
-			programs[i].isolation = sql.LevelReadCommitted
-		}
-	}
-	return s
-}
-
 // program is one way to do a scenario's task.
 type program struct {
 	name string

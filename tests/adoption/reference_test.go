@@ -162,7 +162,7 @@ func TestCallToTheOwnServerWaitsForAConnection(t *testing.T) {
 		d := newDatabase(t)
 		d.reset()
 		gormDB := openPool(t, d.dsn)
-		requireNoError(t, gormDB.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+		requireNoError(t, gormDB.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))))
 		pool, err := gormDB.DB()
 		requireNoError(t, err)
 		pool.SetMaxOpenConns(1)
@@ -254,7 +254,7 @@ func TestSessionFromBeforeThePluginJoinsOnlyPartly(t *testing.T) {
 		d := newDatabase(t)
 		gormDB := openPool(t, d.dsn)
 		early := gormDB.WithContext(t.Context())
-		requireNoError(t, gormDB.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+		requireNoError(t, gormDB.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))))
 		late := gormDB.WithContext(t.Context())
 
 		for session, want := range map[*gorm.DB]struct {

@@ -90,7 +90,7 @@ func TestKeysAreScopedToDatabaseNotPlugin(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		retentions := sourceConfigs{"s": {Digest: idempotency.JSONDigest()}}
-		plugin := idempotency.New(testdb.Configure(pluginConfig{Sources: retentions}))
+		plugin := idempotency.New(testdb.Configure(t, pluginConfig{Sources: retentions}))
 		retentions["s"] = idempotency.SourceConfig{}
 		openShared := func() *gorm.DB {
 			db, err := gorm.Open(testdb.Of(t).Dialector(testdb.Of(t).DSN(t)), &gorm.Config{

@@ -74,7 +74,7 @@ func TestPrimaryInSourcesIsReportedWithItsRemedy(t *testing.T) {
 			warnings := &adviceCounter{Interface: logger.Discard}
 			deliver := func(sources []gorm.Dialector, wantVisible int64) error {
 				resolver := dbresolver.Register(dbresolver.Config{Sources: sources, Replicas: separatePool(t, dsn)})
-				plugins := []gorm.Plugin{idempotency.New(idempotency.Config{}), resolver}
+				plugins := []gorm.Plugin{idempotency.New(testdb.Configure(t, idempotency.Config{})), resolver}
 				if first == "dbresolver" {
 					slices.Reverse(plugins)
 				}
@@ -109,7 +109,7 @@ func TestWarningAboutSourcesKeepsTheirRotation(t *testing.T) {
 		Replicas: separatePool(t, dsn),
 		Policy:   policy,
 	})
-	db := openWithPlugins(t, dsn, &gorm.Config{}, idempotency.New(idempotency.Config{}), resolver)
+	db := openWithPlugins(t, dsn, &gorm.Config{}, idempotency.New(testdb.Configure(t, idempotency.Config{})), resolver)
 
 	_, err := idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error {
 		assertVisibleOrders(t, db, 0) // This read logs the warning.
@@ -165,7 +165,7 @@ func TestGormtestAcceptsStoresWithReplicas(t *testing.T) {
 				t.Run(fmt.Sprintf("%s/PrepareStmt=%t", name, prepares), func(t *testing.T) {
 					dsn := testdb.Of(t).DSN(t)
 					resolver := dbresolver.Register(dbresolver.Config{Replicas: separatePool(t, dsn)})
-					tool(t, openWithPlugins(t, dsn, &gorm.Config{PrepareStmt: prepares}, idempotency.New(idempotency.Config{}), resolver))
+					tool(t, openWithPlugins(t, dsn, &gorm.Config{PrepareStmt: prepares}, idempotency.New(testdb.Configure(t, idempotency.Config{})), resolver))
 				})
 			}
 		}
@@ -179,7 +179,7 @@ func TestResolverDoesNotMoveAnotherHandlesRead(t *testing.T) {
 	requireNoError(t, addOrder(other))
 	dsn := gormtest.DSN(t)
 	resolver := dbresolver.Register(dbresolver.Config{Replicas: separatePool(t, dsn)}, "reports")
-	db := openWithPlugins(t, dsn, config, idempotency.New(idempotency.Config{}), resolver)
+	db := openWithPlugins(t, dsn, config, idempotency.New(testdb.Configure(t, idempotency.Config{})), resolver)
 
 	_, err := idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error {
 		assertVisibleOrders(t, other, 1)
@@ -197,7 +197,7 @@ func TestPreloadFromAResolverSourceJoinsWithAReusedConfig(t *testing.T) {
 	sourceDSN := gormtest.DSN(t)
 	execute(t, connect(t, sourceDSN), "CREATE TABLE events AS SELECT 'evt' AS id")
 	dsn := gormtest.DSN(t)
-	config := &gorm.Config{Plugins: map[string]gorm.Plugin{"idempotency": idempotency.New(idempotency.Config{})}}
+	config := &gorm.Config{Plugins: map[string]gorm.Plugin{"idempotency": idempotency.New(testdb.Configure(t, idempotency.Config{}))}}
 	openWithPlugins(t, dsn, config)
 	db := openWithPlugins(t, dsn, config, dbresolver.Register(dbresolver.Config{Sources: separatePool(t, sourceDSN)}, "events"))
 
@@ -266,7 +266,7 @@ func eachPluginOrder(t *testing.T, test func(t *testing.T, db *gorm.DB)) {
 				t.Run(fmt.Sprintf("%s first, PrepareStmt %t", first, prepared), func(t *testing.T) {
 					t.Parallel()
 					resolver := dbresolver.Register(dbresolver.Config{Replicas: separatePool(t, testdb.Of(t).DSN(t))})
-					plugins := []gorm.Plugin{idempotency.New(idempotency.Config{}), resolver}
+					plugins := []gorm.Plugin{idempotency.New(testdb.Configure(t, idempotency.Config{})), resolver}
 					if first == "dbresolver" {
 						slices.Reverse(plugins)
 					}

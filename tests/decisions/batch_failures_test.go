@@ -68,7 +68,7 @@ func TestLockTimeoutFailsOneEventOfBatch(t *testing.T) {
 func TestBatchRetriesBrieflyLockedRowInOrder(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := fixture.OpenDB(t, fixture.DBOptions{Config: fixture.ReadCommitted})
+		db := fixture.OpenDB(t, fixture.DBOptions{})
 		locker := lockBatchRow(t, db)
 		events := descendingEvents(2)
 		calls := 0
@@ -194,7 +194,7 @@ func TestBatchDialsUnreachableServerOnce(t *testing.T) {
 		}
 		db, err := gorm.Open(dialect, &gorm.Config{Logger: logger.Discard, DisableAutomaticPing: true})
 		fixture.RequireNoError(t, err)
-		fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+		fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))))
 		ctx, cancel := context.WithDeadline(t.Context(), connector.deadline)
 		defer cancel()
 		results, _ := idempotency.DoBatch(db.WithContext(ctx), "s", fixture.NumberedEvents(store.MaxBatch+1), fixture.PlaceOrders)

@@ -101,11 +101,7 @@ func (tb *tables) withPlugin(s settings) *gorm.DB {
 	if tb.pluginHandles[s] == nil {
 		db, pool := tb.open(tb.database.Dialector(tb.dsn), s)
 		pool.SetMaxOpenConns(1)
-		var config idempotency.Config
-		if tb.database.Has(testdb.MySQL) {
-			config.Isolation = sql.LevelReadCommitted // Programs lock missing rows.
-		}
-		requireNoError(tb.t, db.Use(idempotency.New(testdb.Configure(config))))
+		requireNoError(tb.t, db.Use(idempotency.New(testdb.Configure(tb.t, idempotency.Config{}))))
 		tb.pluginHandles[s] = db
 	}
 	return tb.pluginHandles[s]

@@ -44,7 +44,7 @@ func openWithHorizons(t testing.TB, dsn string, sources ...string) *gorm.DB {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = pool.Close() })
-	if err := db.Use(idempotency.New(testdb.Configure(config))); err != nil {
+	if err := db.Use(idempotency.New(testdb.Configure(t, config))); err != nil {
 		t.Fatal(err)
 	}
 	return db

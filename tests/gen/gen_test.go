@@ -197,7 +197,7 @@ func openDB(t *testing.T, config idempotency.Config) *gorm.DB {
 	pool, err := db.DB()
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
-	requireNoError(t, errors.Join(db.Use(idempotency.New(config)), db.AutoMigrate(&model.Note{})))
+	requireNoError(t, errors.Join(db.Use(idempotency.New(testdb.Configure(t, config))), db.AutoMigrate(&model.Note{})))
 	return db
 }
 

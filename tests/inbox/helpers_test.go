@@ -117,7 +117,7 @@ func connect(t *testing.T, dsn string, s setup) *app {
 			t.Logf("end of the log:\n%s", text.tail())
 		}
 	})
-	requireNoError(t, db.Use(idempotency.New(testdb.Configure(s.plugin))))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(t, s.plugin))))
 	in, err := inbox.New(db, s.inbox)
 	requireNoError(t, err)
 	return &app{Inbox: in, t: t, dsn: dsn, db: db, log: text}

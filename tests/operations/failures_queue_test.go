@@ -141,7 +141,7 @@ func TestFailuresStayWithTheirTenant(t *testing.T) {
 		defer switching.Close()
 		switching.SetMaxOpenConns(2)
 
-		plugin := idempotency.New(testdb.Configure(idempotency.Config{}))
+		plugin := idempotency.New(testdb.Configure(t, idempotency.Config{}))
 		for name, pools := range map[string][2]gorm.ConnPool{
 			"separate":  {router.tenants["a"], router.tenants["b"]},
 			"router":    {router, router},

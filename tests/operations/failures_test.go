@@ -135,7 +135,7 @@ func TestInFlightJoinedAndSkippedCallsAreNotListed(t *testing.T) {
 func TestReasonsOfDatabaseErrors(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := fixture.OpenDB(t, fixture.DBOptions{Config: fixture.ReadCommitted})
+		db := fixture.OpenDB(t, fixture.DBOptions{})
 		fixture.MustExec(t, db, `CREATE TABLE cards (id integer PRIMARY KEY, number varchar(100) NOT NULL, parent integer,
 			CONSTRAINT one_card UNIQUE (number), CONSTRAINT positive_id CHECK (id > 0),
 			CONSTRAINT known_parent FOREIGN KEY (parent) REFERENCES cards (id))`)

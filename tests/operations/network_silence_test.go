@@ -41,7 +41,7 @@ func inSilentApp(t *testing.T, dsn string, config idempotency.Config, test func(
 		warnings := logger.New(log.New(a, "", 0), logger.Config{LogLevel: logger.Warn})
 		db, err := gorm.Open(database.PoolDialector(a.Pool), &gorm.Config{Logger: warnings})
 		fixture.RequireNoError(t, err)
-		fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(config))))
+		fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(t, config))))
 		a.db = db
 		test(t, a)
 	})
@@ -174,7 +174,7 @@ func TestSlowSweepFinishes(t *testing.T) {
 			pool, err := db.DB()
 			fixture.RequireNoError(t, err)
 			defer pool.Close()
-			fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+			fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))))
 			sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{BatchSize: 1, MaxBatches: math.MaxInt, Pause: fixture.Day})
 			fixture.RequireNoError(t, err)
 			requireSwept(t, sweeper, keys)

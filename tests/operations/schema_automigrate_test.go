@@ -33,7 +33,7 @@ func TestAutoMigrateBeforeUse(t *testing.T) {
 					t.Errorf("got %v, want an error: %t", err, wantError)
 				}
 
-				fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+				fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))))
 				fixture.RequireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 				fixture.RequireNoError(t, idempotency.CheckSchema(t.Context(), db))
 			})
@@ -75,7 +75,7 @@ func TestModelIgnoresTheNamingStrategy(t *testing.T) {
 			if isParsedBeforeUse {
 				db.Migrator().HasTable(&idempotency.IdempotencyKey{})
 			}
-			fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+			fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))))
 			want := describeKeysTable(t, db, "idempotency_keys")
 			fixture.RequireNoError(t, db.AutoMigrate(&idempotency.IdempotencyKey{}))
 			if got := describeKeysTable(t, db, "idempotency_keys"); got != want {

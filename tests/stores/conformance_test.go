@@ -41,7 +41,7 @@ func TestConformance(t *testing.T) {
 						requireNoError(t, db.Exec("PRAGMA foreign_keys = on").Error)
 					}
 				}
-				cell.Config.Isolation = testdb.Configure(cell.Config).Isolation
+				cell.Config.Isolation = testdb.Configure(t, cell.Config).Isolation
 				conformance.Run(t, cell)
 			})
 		}

@@ -75,7 +75,7 @@ func (b backend) connect(t testing.TB, dsn string, config idempotency.Config) *g
 	pool, err := db.DB()
 	requireNoError(t, err)
 	t.Cleanup(func() { pool.Close() })
-	requireNoError(t, db.Use(idempotency.New(testdb.Configure(config))))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(t, config))))
 	return db
 }
 

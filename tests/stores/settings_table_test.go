@@ -96,7 +96,7 @@ var gormConfigSettings = []setting{
 		}}
 	})},
 	{field: "Plugins", value: valueOf(func(*appSettings) any {
-		return map[string]gorm.Plugin{"keys": idempotency.New(testdb.Configure(idempotency.Config{}))}
+		return map[string]gorm.Plugin{"keys": idempotency.New(testdb.Configure(t, idempotency.Config{}))}
 	})},
 	{field: "ConnPool", omitted: "every dialector replaces it: see their field Conn"},
 	{field: "Dialector", omitted: "gorm.Open replaces it with its first argument"},

@@ -168,7 +168,7 @@ func (a *appSettings) check(b backend, s setting) {
 		observer: b.connect(t, a.dsn, idempotency.Config{}),
 	}
 	if len(db.Plugins) == 0 {
-		requireNoError(t, db.Use(idempotency.New(testdb.Configure(a.plugin))))
+		requireNoError(t, db.Use(idempotency.New(testdb.Configure(t, a.plugin))))
 	}
 	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox()))
 

@@ -24,7 +24,7 @@ func TestPluginDoesNotRetainClosedPools(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		fixture.OpenDB(t, fixture.DBOptions{DSN: dsn})
-		plugin := idempotency.New(testdb.Configure(idempotency.Config{}))
+		plugin := idempotency.New(testdb.Configure(t, idempotency.Config{}))
 		var pools []weak.Pointer[sql.DB]
 		for i := range 3 {
 			pools = append(pools, useAndClosePool(t, dsn, plugin, strconv.Itoa(i)))

@@ -27,7 +27,7 @@ func TestConformance(t *testing.T) {
 				// At MySQL's REPEATABLE READ, the transactions around the cases would wait for each other's gap locks.
 				locksGaps := database.Has(testdb.MySQL) && cell.Handle.Joined
 				cell.Sequential = locksGaps || !database.Has(testdb.RowLocks)
-				cell.Config.Isolation = testdb.Configure(cell.Config).Isolation
+				cell.Config.Isolation = testdb.Configure(t, cell.Config).Isolation
 				conformance.Run(t, cell)
 			})
 		}

@@ -210,7 +210,7 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 			dsn := testdb.Of(t).DSN(t)
 			fixture.OpenDB(t, fixture.DBOptions{DSN: dsn}) // Creates the tables.
 			db := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
-			plugins := []gorm.Plugin{w, idempotency.New(testdb.Configure(idempotency.Config{}))}
+			plugins := []gorm.Plugin{w, idempotency.New(testdb.Configure(t, idempotency.Config{}))}
 			if !first {
 				slices.Reverse(plugins)
 			}
@@ -296,7 +296,7 @@ func TestPoolThatFindsTheTransactionWorksWithAWarning(t *testing.T) {
 		logs := &fixture.LogRecorder{}
 		db, err := gorm.Open(testdb.Of(t).PoolDialector(&contextPool{ConnPool: pool}), &gorm.Config{Logger: logs})
 		fixture.RequireNoError(t, err)
-		fixture.RequireNoError(t, db.Use(newPlugin()))
+		fixture.RequireNoError(t, db.Use(newPlugin(t)))
 		for _, failure := range []error{fixture.ErrRollback, nil} {
 			fixture.RequireError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
 				store := db.WithContext(context.WithValue(tx.Statement.Context, contextPoolKey{}, tx.Statement.ConnPool))

@@ -60,7 +60,7 @@ func openSimulatedGalera(t *testing.T, dsn string) *gorm.DB {
 	t.Cleanup(func() { pool.Close() })
 	db, err := gorm.Open(testdb.Of(t).PoolDialector(pool), &gorm.Config{Logger: logger.Discard})
 	fixture.RequireNoError(t, err)
-	fixture.RequireNoError(t, db.Use(newPlugin()))
+	fixture.RequireNoError(t, db.Use(newPlugin(t)))
 	if !strings.Contains(fixture.QueryValue[string](t, db, "SELECT VERSION()"), "MariaDB") {
 		t.Skip("only MariaDB hides a rollback")
 	}

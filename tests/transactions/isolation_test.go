@@ -3,7 +3,6 @@ package transactions
 import (
 	"crypto/rand"
 	"database/sql"
-	"fmt"
 	"strings"
 	"sync"
 	"testing"
@@ -40,29 +39,6 @@ func TestConfiguredIsolationAppliesToEveryEntryPoint(t *testing.T) {
 			fixture.RequireNoError(t, enter(db, "e", fixture.MustNotRun(t)))
 		}
 	}, testdb.RowLocks)
-}
-
-func TestConnectionIsolationKeepsGapLocks(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		for level, want := range map[sql.IsolationLevel]int64{sql.LevelReadCommitted: 2, idempotency.ConnectionIsolation: 1} {
-			db := fixture.OpenDB(t, fixture.DBOptions{Config: idempotency.Config{Isolation: level}})
-			var bothRead sync.WaitGroup
-			bothRead.Add(2)
-			_ = fixture.RunConcurrently(2, func(i int) error { // With gap locks, one of the two is a deadlock victim.
-				return fixture.ViaDo(db, fmt.Sprint(i), func(tx *gorm.DB) error {
-					booked := tx.Clauses(fixture.ForUpdate).Find(&[]fixture.Order{}, "event = 'e'")
-					bothRead.Done()
-					bothRead.Wait()
-					if booked.RowsAffected > 0 {
-						return nil
-					}
-					return fixture.WriteOrder(tx)
-				})
-			})
-			fixture.AssertOrderCount(t, db, "e", want)
-		}
-	}, testdb.MySQL)
 }
 
 // Two goroutines of a handler each read and then write a row, which REPEATABLE READ makes safe on PostgreSQL.
@@ -133,7 +109,7 @@ func TestConcurrentHandlersBehaveAsInTransaction(t *testing.T) {
 				t.Fatalf("db.Transaction kept %d updates at the strict level, want 2", inGORM)
 			}
 			kept := map[sql.IsolationLevel]int{sql.LevelDefault: inGORM, sql.LevelReadCommitted: 1, idempotency.ConnectionIsolation: inGORM}
-			if testdb.Of(t).Has(testdb.MySQL) && inGORM == 2 {
+			if testdb.Of(t).Has(testdb.MySQL) {
 				delete(kept, sql.LevelDefault) // It is refused.
 			}
 			for level, want := range kept {

@@ -27,7 +27,7 @@ func (stock) TableName() string { return "stock" }
 
 func openStock(t *testing.T) *gorm.DB {
 	t.Helper()
-	db := fixture.OpenDB(t, fixture.DBOptions{Config: fixture.ReadCommitted})
+	db := fixture.OpenDB(t, fixture.DBOptions{})
 	fixture.MustExec(t, db, "CREATE TABLE stock (id "+testdb.Of(t).SerialKey+", pieces int NOT NULL, taken boolean NOT NULL DEFAULT false)")
 	fixture.MustExec(t, db, "INSERT INTO stock (pieces) VALUES (100)"+strings.Repeat(", (100)", 19))
 	return db

@@ -15,7 +15,7 @@ import (
 
 func openWithLockTimeout(t *testing.T) (db *gorm.DB, commit func()) {
 	t.Helper()
-	db, commit = fixture.OpenLockedWallet(t, fixture.DBOptions{Config: fixture.ReadCommitted})
+	db, commit = fixture.OpenLockedWallet(t, fixture.DBOptions{})
 	fixture.MustExec(t, db, testdb.Of(t).ShortLockWait)
 	return db, commit
 }

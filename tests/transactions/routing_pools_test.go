@@ -79,7 +79,9 @@ func newOrdersDatabase(t *testing.T) (dsn string, observer *gorm.DB) {
 	return dsn, fixture.OpenDB(t, fixture.DBOptions{DSN: dsn})
 }
 
-func newPlugin() gorm.Plugin { return idempotency.New(testdb.Configure(idempotency.Config{})) }
+func newPlugin(t *testing.T) gorm.Plugin {
+	return idempotency.New(testdb.Configure(t, idempotency.Config{}))
+}
 
 // noPlugin takes the plugin's place in a comparison with plain GORM.
 type noPlugin struct{}
@@ -134,7 +136,7 @@ func TestHandlesWriteWhereTheyDoWithoutThePlugin(t *testing.T) {
 			return rows
 		}
 		want := fmt.Sprintf("%q", run(noPlugin{}, viaPlainTransaction))
-		if got := fmt.Sprintf("%q", run(newPlugin(), fixture.ViaDo)); got != want {
+		if got := fmt.Sprintf("%q", run(newPlugin(t), fixture.ViaDo)); got != want {
 			t.Errorf("got the rows %s, want %s", got, want)
 		}
 	})
@@ -147,7 +149,7 @@ func TestHandlerKeepsItsDatabase(t *testing.T) {
 		dsnA, inA := newOrdersDatabase(t)
 		dsnB, inB := newOrdersDatabase(t)
 		observers := map[string]*gorm.DB{"a": inA, "b": inB}
-		pair := o.open(t, newPlugin(), dsnA, dsnB)
+		pair := o.open(t, newPlugin(t), dsnA, dsnB)
 		entries := map[string]fixture.EntryPoint{"connection": viaConnection}
 		maps.Copy(entries, fixture.EntryPoints)
 		for _, name := range o.registered {
@@ -180,7 +182,7 @@ func TestSharedConfigIsReported(t *testing.T) {
 	eachOpenOrder(t, func(t *testing.T, o openOrder) {
 		dsnA, inA := newOrdersDatabase(t)
 		dsnB, inB := newOrdersDatabase(t)
-		pair := o.open(t, newPlugin(), dsnA, dsnB)
+		pair := o.open(t, newPlugin(t), dsnA, dsnB)
 		for _, name := range []string{"a", "b"} {
 			db := pair.handles[name]
 			fixture.RequireNoError(t, fixture.ViaDo(db, "own", func(tx *gorm.DB) error { return fixture.InsertOrder(fixture.GlobalHandle(db, tx), name) }))
@@ -210,7 +212,7 @@ func TestConnectionFromOutsideTheHandlerJoins(t *testing.T) {
 		dsn, observer := newOrdersDatabase(t)
 		logs := &fixture.LogRecorder{}
 		db := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logs})
-		fixture.RequireNoError(t, db.Use(newPlugin()))
+		fixture.RequireNoError(t, db.Use(newPlugin(t)))
 		fixture.RequireNoError(t, db.Connection(func(conn *gorm.DB) error {
 			conn = conn.Session(&gorm.Session{NewDB: true})
 			rows, err := conn.Raw("SELECT 1 UNION ALL SELECT 2").Rows()
@@ -251,7 +253,7 @@ func TestConnectionKeepsItsRowsWithAReusedConfig(t *testing.T) {
 	t.Parallel()
 	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
 		dsn, observer := newOrdersDatabase(t)
-		config := &gorm.Config{Logger: logger.Discard, Plugins: map[string]gorm.Plugin{"idempotency": newPlugin()}}
+		config := &gorm.Config{Logger: logger.Discard, Plugins: map[string]gorm.Plugin{"idempotency": newPlugin(t)}}
 		earlier, err := fixture.OpenWithConfig(t, dsn, config).DB()
 		fixture.RequireNoError(t, errors.Join(err, earlier.Close()))
 		db := fixture.OpenWithConfig(t, dsn, config)
@@ -275,7 +277,7 @@ func TestConnectionOfAnotherHandleJoinsOnlyItsOwnDatabase(t *testing.T) {
 			fixture.RequireNoError(t, err)
 			pool.SetMaxOpenConns(1)
 			db := openSharing(t, dsn, other)
-			fixture.RequireNoError(t, db.Use(newPlugin()))
+			fixture.RequireNoError(t, db.Use(newPlugin(t)))
 
 			forEachRow(t, other, func(conn *gorm.DB, _ string) {
 				fixture.RequireError(t, fixture.ViaDo(db, rand.Text(), func(tx *gorm.DB) error { return fixture.WriteOrder(fixture.GlobalHandle(conn, tx)) }), want)
@@ -291,7 +293,7 @@ func TestUseKeepsAHandleInItsTransaction(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn, observer := newOrdersDatabase(t)
 		tx := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard}).Begin()
-		fixture.RequireNoError(t, tx.Use(newPlugin()))
+		fixture.RequireNoError(t, tx.Use(newPlugin(t)))
 		fixture.RequireNoError(t, errors.Join(fixture.WriteOrder(tx), fixture.ViaDo(tx, "e", fixture.WriteOrder), tx.Rollback().Error))
 		fixture.AssertOrderCount(t, observer, "e", 0)
 		fixture.AssertNoKey(t, observer, "s", "e")
@@ -349,12 +351,12 @@ func TestHandlesWithOneConfigAndDatabaseJoinEachOther(t *testing.T) {
 		}
 
 		first := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
-		fixture.RequireNoError(t, first.Use(newPlugin()))
+		fixture.RequireNoError(t, first.Use(newPlugin(t)))
 		requireJoin("Use between", first, openSharing(t, dsn, first))
 
 		first = fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
 		second := openSharing(t, dsn, first)
-		fixture.RequireNoError(t, first.Use(newPlugin()))
+		fixture.RequireNoError(t, first.Use(newPlugin(t)))
 		requireJoin("Use afterwards", second, first)
 	})
 }
@@ -408,7 +410,7 @@ func TestConfigCanBeReused(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		logs := &fixture.LogRecorder{}
-		config := &gorm.Config{Logger: logs, Plugins: map[string]gorm.Plugin{"idempotency": newPlugin()}}
+		config := &gorm.Config{Logger: logs, Plugins: map[string]gorm.Plugin{"idempotency": newPlugin(t)}}
 		for range 2 {
 			dsn, observer := newOrdersDatabase(t)
 			db := fixture.OpenWithConfig(t, dsn, config)
@@ -434,7 +436,7 @@ func TestConfigCanBeChangedAfterUse(t *testing.T) {
 	t.Parallel()
 	db := fixture.OpenOffline(t)
 	config := db.Config
-	fixture.RequireNoError(t, db.Use(newPlugin()))
+	fixture.RequireNoError(t, db.Use(newPlugin(t)))
 	config.CreateBatchSize = 7
 	if db.CreateBatchSize != 7 {
 		t.Error("the handle no longer follows its Config")
@@ -456,7 +458,7 @@ func TestHandleWithoutCallbacksClaimsNothing(t *testing.T) {
 		dsn, observer := newOrdersDatabase(t)
 		config := &gorm.Config{Logger: logger.Discard}
 		db := fixture.OpenWithConfig(t, dsn, config)
-		fixture.RequireNoError(t, db.Use(newPlugin()))
+		fixture.RequireNoError(t, db.Use(newPlugin(t)))
 		_, err := gorm.Open(unreachableDialector{Dialector: db.Dialector}, config)
 		fixture.RequireError(t, err, fixture.ErrRollback)
 
@@ -480,7 +482,7 @@ func TestPluginWithoutItsCallbacksIsReported(t *testing.T) {
 		first := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logs})
 		copied := *first.Config
 		second := fixture.OpenWithConfig(t, dsn, &copied)
-		fixture.RequireNoError(t, first.Use(newPlugin()))
+		fixture.RequireNoError(t, first.Use(newPlugin(t)))
 		fixture.RequireProcessed(t, second, "e")
 		fixture.RequireReplay(t, second, "e")
 		assertAdviceCount(t, logs, 1)
@@ -499,7 +501,7 @@ func TestValuerCannotWriteThroughAnotherPool(t *testing.T) {
 		dsn, observer := newOrdersDatabase(t)
 		db := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
 		other := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
-		fixture.RequireNoError(t, errors.Join(db.Use(newPlugin()), other.Use(newPlugin())))
+		fixture.RequireNoError(t, errors.Join(db.Use(newPlugin(t)), other.Use(newPlugin(t))))
 		err := fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
 			return tx.Exec("INSERT INTO orders (event) VALUES (?)", writingValue{db: fixture.GlobalHandle(other, tx)}).Error
 		})

@@ -357,7 +357,7 @@ func TestPgxScansItsOwnDestinationsInAHandler(t *testing.T) {
 func TestRawBytesSurviveAStatementInTheLoop(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := fixture.OpenDB(t, fixture.DBOptions{Config: fixture.ReadCommitted})
+		db := fixture.OpenDB(t, fixture.DBOptions{})
 		fixture.RequireNoError(t, errors.Join(fixture.InsertOrder(db, "first"), fixture.InsertOrder(db, "other")))
 		var events []string
 		fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {

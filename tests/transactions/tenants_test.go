@@ -40,7 +40,7 @@ func openTenant(t *testing.T, dsn string) *gorm.DB {
 	fixture.RequireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
 	fixture.RequireNoError(t, migrations.Up(t.Context(), pool, migrations.WithSchemaPerTenant()))
-	fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))))
+	fixture.RequireNoError(t, db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))))
 	fixture.MustExec(t, db, "CREATE TABLE orders (id "+testdb.Of(t).SerialKey+", event text NOT NULL)")
 	return db
 }

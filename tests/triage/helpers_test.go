@@ -75,7 +75,7 @@ func openApp(t testing.TB, dialector gorm.Dialector) *app {
 	pool, err := db.DB()
 	requireNoError(t, err)
 	t.Cleanup(func() { _ = pool.Close() })
-	requireNoError(t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{StoreErrorText: true}))))
+	requireNoError(t, db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{StoreErrorText: true}))))
 	in, err := inbox.New(db, inbox.Config{Backoff: func(int) time.Duration { return time.Hour }})
 	requireNoError(t, err)
 	target, err := triage.Of(db)

@@ -5,6 +5,7 @@ package queuetest
 import (
 	"bytes"
 	"context"
+	"database/sql"
 	"errors"
 	"os"
 	"regexp"
@@ -79,6 +80,7 @@ func open(database testdb.Database, dsn string, config idempotency.Config) (*gor
 		return nil, err
 	}
 	pool.SetMaxIdleConns(16)
+	config.Isolation = sql.LevelReadCommitted // MySQL requires a level.
 	return db, db.Use(idempotency.New(config))
 }
 

@@ -125,7 +125,7 @@ func (c *cell) open(pool *sql.DB) *gorm.DB {
 	config := &gorm.Config{Logger: logger.New(c.log, logger.Config{LogLevel: logger.Warn})}
 	db, err := gorm.Open(testdb.Of(c.t).PoolDialector(pool), config)
 	requireNoError(c.t, err)
-	requireNoError(c.t, db.Use(idempotency.New(testdb.Configure(idempotency.Config{HandlerTimeout: c.fault.handlerTimeout}))))
+	requireNoError(c.t, db.Use(idempotency.New(testdb.Configure(c.t, idempotency.Config{HandlerTimeout: c.fault.handlerTimeout}))))
 	return db
 }
 

@@ -165,7 +165,7 @@ func Open(t *testing.T, config idempotency.Config, models ...any) *gorm.DB {
 	}
 	t.Cleanup(func() { _ = pool.Close() })
 	pool.SetMaxOpenConns(20) // All tests share the server's connections.
-	if err := db.Use(idempotency.New(testdb.Configure(config))); err != nil {
+	if err := db.Use(idempotency.New(testdb.Configure(t, config))); err != nil {
 		t.Fatal(err)
 	}
 	if err := db.AutoMigrate(models...); err != nil {

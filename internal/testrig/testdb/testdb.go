@@ -9,6 +9,7 @@
 package testdb
 
 import (
+	"cmp"
 	"database/sql"
 	"maps"
 	"os"
@@ -162,18 +163,16 @@ func (d Database) Has(needs ...Capability) bool {
 	return true
 }
 
-// Configure returns config with the settings that the environment selects for a whole suite.
-func Configure(config idempotency.Config) idempotency.Config {
+// Configure returns config with the settings that the environment selects for a whole suite. On MySQL, it also chooses READ
+// COMMITTED unless config has a level.
+func Configure(t testing.TB, config idempotency.Config) idempotency.Config {
+	t.Helper()
 	config.ContextOnly = config.ContextOnly || IsContextOnly()
-	if NeedsIsolation() && config.Isolation == sql.LevelDefault {
-		config.Isolation = sql.LevelReadCommitted
+	if Of(t).Has(MySQL) {
+		config.Isolation = cmp.Or(config.Isolation, sql.LevelReadCommitted)
 	}
 	return config
 }
 
 // IsContextOnly reports whether [Configure] sets ContextOnly.
 func IsContextOnly() bool { return os.Getenv("IDEMPOTENCY_TEST_CONTEXT_ONLY") == "on" }
-
-// NeedsIsolation reports whether [Configure] chooses READ COMMITTED, as each application on a MariaDB with
-// innodb_snapshot_isolation has to choose a level.
-func NeedsIsolation() bool { return os.Getenv("IDEMPOTENCY_TEST_READ_COMMITTED") == "on" }

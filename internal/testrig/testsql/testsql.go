@@ -129,7 +129,7 @@ func Open(t testing.TB, dsn string) *gorm.DB {
 	t.Helper()
 	db, pool := connect(t, dsn)
 	t.Cleanup(func() { _ = pool.Close() })
-	if err := db.Use(idempotency.New(testdb.Configure(idempotency.Config{}))); err != nil {
+	if err := db.Use(idempotency.New(testdb.Configure(t, idempotency.Config{}))); err != nil {
 		t.Fatal(err)
 	}
 	return db

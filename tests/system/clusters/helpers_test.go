@@ -1,6 +1,7 @@
 package clusters_test
 
 import (
+	"cmp"
 	"database/sql"
 	"errors"
 	"fmt"
@@ -46,6 +47,7 @@ func (c cluster) run(t *testing.T, name string, test func(*testing.T, cluster)) 
 // connect opens one pool per node on a new, empty database, as one process per node would.
 func (c cluster) connect(t *testing.T, config idempotency.Config) []*gorm.DB {
 	t.Helper()
+	config.Isolation = cmp.Or(config.Isolation, sql.LevelReadCommitted)
 	dsns, err := c.Create()
 	requireNoError(t, err)
 	var nodes []*gorm.DB

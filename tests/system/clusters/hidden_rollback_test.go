@@ -317,7 +317,7 @@ func singleServer(t *testing.T) string {
 
 func testQueriesAreCheckedPerPool(t *testing.T, c cluster) {
 	galera := dsnOf(c.open(t)[0])
-	plugin := idempotency.New(idempotency.Config{})
+	plugin := idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})
 	for _, test := range []struct {
 		name, dsn, table string
 		open             poolType

@@ -88,7 +88,7 @@ func testMemberLeavesDuringCommit(t *testing.T, c cluster) {
 		pool := leavingPool{DB: poolOf(t, node), end: &end}
 		db, err := gorm.Open(mysql.New(mysql.Config{Conn: pool}), &gorm.Config{Logger: logger.Discard})
 		requireNoError(t, err)
-		requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+		requireNoError(t, db.Use(idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})))
 		if err := viaDo(db, event, "a", createOrder(event, "a")).err; !errors.Is(err, idempotency.ErrOutcomeUnknown) {
 			t.Errorf("%s: got %v, want an unknown outcome", event, err)
 		}

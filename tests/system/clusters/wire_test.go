@@ -67,7 +67,7 @@ func (w *wire) beforePrepare(fn func(conn *wireConn, statement string)) { w.onPr
 // connect opens a pool with a plugin of its own.
 func (w *wire) connect(t *testing.T, dsn string, open poolType) *gorm.DB {
 	t.Helper()
-	return w.connectWith(t, dsn, open, idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})) // Some handlers lock ranges.
+	return w.connectWith(t, dsn, open, idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted}))
 }
 
 func (w *wire) connectWith(t *testing.T, dsn string, open poolType, plugin gorm.Plugin) *gorm.DB {

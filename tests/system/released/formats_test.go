@@ -7,9 +7,9 @@ import (
 
 // formats has each release that changed what is stored, with the features that it lacks.
 var formats = map[string][]string{
-	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "inbox", "export_new", "ordering", "keep", "marks"},
-	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "inbox", "export_new", "ordering", "keep", "marks"},
-	"0.3.0": {"mysql_failures", "sqlite_failures", "inbox", "export_new", "ordering", "keep", "marks"},
+	"0.1.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "http", "isolation", "inbox", "export_new", "ordering", "keep", "marks"},
+	"0.2.0": {"mysql", "sqlite", "expiry", "postgres_failures", "dobatch", "form", "isolation", "inbox", "export_new", "ordering", "keep", "marks"},
+	"0.3.0": {"mysql_failures", "sqlite_failures", "isolation", "inbox", "export_new", "ordering", "keep", "marks"},
 	"0.4.0": {"inbox", "export_new", "ordering", "keep", "marks"},
 	"0.5.0": {"ordering", "keep", "marks"},
 	"0.6.0": {"keep", "marks"},

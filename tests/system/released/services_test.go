@@ -1,6 +1,7 @@
 package released
 
 import (
+	"database/sql"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -47,7 +48,7 @@ func mysqlWithKey(t *testing.T) string {
 	pool, err := db.DB.DB()
 	requireNoError(t, err)
 	requireNoError(t, migrations.Up(t.Context(), pool))
-	requireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+	requireNoError(t, db.Use(idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})))
 	_, err = idempotency.Do(db.DB, "stripe", "evt_1", nil, func(tx *gorm.DB) error {
 		return idempotency.Respond(tx, http.StatusOK, "ok")
 	})

@@ -142,10 +142,15 @@ func newApplication(target *database, dsn, bug string) (*application, error) {
 	if bug == "early sweep" {
 		retention /= 3
 	}
+	var isolation sql.IsolationLevel
+	if db.Name() == "mysql" {
+		isolation = sql.LevelReadCommitted
+	}
 	err = db.Use(idempotency.New(idempotency.Config{
-		Wait:    300 * time.Millisecond,
-		Sources: map[string]idempotency.SourceConfig{shortLived: {Retention: retention}},
-		Observe: reportOrdered,
+		Isolation: isolation,
+		Wait:      300 * time.Millisecond,
+		Sources:   map[string]idempotency.SourceConfig{shortLived: {Retention: retention}},
+		Observe:   reportOrdered,
 	}))
 	if err != nil {
 		return nil, err

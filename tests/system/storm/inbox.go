@@ -5,6 +5,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -162,7 +163,7 @@ func (s *inboxStorm) distribute(ctx context.Context) error {
 }
 
 func (s *inboxStorm) openInbox() (err error) {
-	if err := s.orm.Use(idempotency.New(idempotency.Config{})); err != nil {
+	if err := s.orm.Use(idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})); err != nil {
 		return err
 	}
 	s.inbox, err = inbox.New(s.orm, inbox.Config{})

@@ -47,7 +47,7 @@ func openClients(ctx context.Context, dialect, dsn string) ([]client, error) {
 		if err != nil {
 			return nil, err
 		}
-		if err := db.Use(idempotency.New(idempotency.Config{Sources: sources})); err != nil {
+		if err := db.Use(idempotency.New(withIsolation(dialect, idempotency.Config{Sources: sources}))); err != nil {
 			return nil, err
 		}
 		clients[i].db = db.WithContext(ctx)
