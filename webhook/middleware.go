@@ -205,9 +205,9 @@ func (x *exchange) reply(result *idempotency.Result, err error) {
 	handlerRan := response != nil
 	switch {
 	case err == nil && result.Replayed:
-		x.handler.respondWithResult(x.w, result)
+		x.handler.respond(x.w, *result)
 	case (err == nil || isSkip(err)) && handlerRan:
-		x.handler.respond(x.w, response.status, response.firstHeader(), response.body.Bytes())
+		x.handler.respond(x.w, idempotency.Result{Status: response.status, Header: response.firstHeader(), Body: response.body.Bytes()})
 	case errors.Is(err, errRolledBack) && handlerRan:
 		writeResponse(x.w, response.status, response.sent, response.body.Bytes())
 		x.handler.logFailure(x.r, x.delivery.event(), statusSentBy(x.w, response.status), err)

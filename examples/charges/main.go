@@ -31,6 +31,7 @@ type Charge struct {
 // api charges a card once per Idempotency-Key. It calls the bank before the transaction begins, so the transaction
 // takes only a few milliseconds.
 func api(gormDB *gorm.DB, bank string) http.Handler {
+	db := idempotency.Wrap(gormDB)
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /charges", func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, 1<<20))
@@ -44,8 +45,8 @@ func api(gormDB *gorm.DB, bank string) http.Handler {
 			return
 		}
 		var charged Charge
-		charge, _, err := idempotency.DoValue(
-			gormDB.WithContext(r.Context()), "charges", r.Header.Get("Idempotency-Key"), body,
+		_, result, err := db.WithContext(r.Context()).IdempotentValue(
+			"charges", r.Header.Get("Idempotency-Key"), body,
 			func(tx *gorm.DB) (Charge, error) { return charged, tx.Create(&charged).Error },
 			idempotency.WithBefore(func(ctx context.Context, key string) (err error) {
 				charged, err = request(ctx, bank, key, body)
@@ -60,8 +61,7 @@ func api(gormDB *gorm.DB, bank string) http.Handler {
 			webhook.Error(w, r, err)
 			return
 		}
-		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(charge)
+		webhook.WriteResult(w, result)
 	})
 	return mux
 }

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -111,8 +110,7 @@ func (b *bank) call(handler func(tx *gorm.DB, pin []byte) error) http.Handler {
 		if err != nil {
 			return err
 		}
-		maps.Copy(w.Header(), result.Header)
-		w.WriteHeader(result.Status)
+		webhook.WriteResult(w, result)
 		return nil
 	})
 }

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"log"
-	"maps"
 	"net/http"
 	"net/url"
 	"sync"
@@ -39,9 +38,7 @@ func serveOrder(w http.ResponseWriter, r *http.Request, gormDB *gorm.DB, shop *S
 		webhook.Error(w, r, err)                 // The status tells the sender whether to retry.
 		return
 	}
-	maps.Copy(w.Header(), result.Header)
-	w.WriteHeader(result.Status)
-	_, _ = w.Write(result.Body)
+	webhook.WriteResult(w, result)
 }
 
 func formPayload(form url.Values) []byte {

@@ -1,6 +1,7 @@
 package claims
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -214,4 +215,32 @@ func TestDecodeOfALargeIntegerIsOtherwiseLikeUnmarshal(t *testing.T) {
 			t.Errorf("%s into %T: got no error, want one", body, target)
 		}
 	}
+}
+
+func TestIdempotentValueUsesTheHandlesContextAndOptions(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := idempotency.Wrap(fixture.OpenDB(t, fixture.DBOptions{}))
+		place := func(tx *gorm.DB) (fixture.Order, error) {
+			order := fixture.Order{Event: "e"}
+			err := tx.Create(&order).Error
+			return order, err
+		}
+		ended, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, _, err := db.WithContext(ended).IdempotentValue("s", "e", nil, place)
+		fixture.RequireError(t, err, context.Canceled)
+		_, _, err = db.IdempotentValue("s", "e", nil, place, idempotency.WithWait(-1))
+		fixture.RequireError(t, err, idempotency.ErrInvalidConfig)
+
+		for _, isDuplicate := range []bool{false, true} {
+			order, result, err := db.WithContext(t.Context()).IdempotentValue("s", "e", []byte("tea"), place)
+			fixture.RequireNoError(t, err)
+			if order.ID != 1 || result.Replayed != isDuplicate {
+				t.Errorf("got %+v and %+v, want order 1, replayed: %t", order, result, isDuplicate)
+			}
+		}
+		_, _, err = db.IdempotentValue("s", "e", []byte("coffee"), place)
+		fixture.RequireError(t, err, idempotency.ErrDigestMismatch)
+	})
 }
