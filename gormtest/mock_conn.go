@@ -42,10 +42,11 @@ func (c mockConnector) Connect(context.Context) (driver.Conn, error) {
 		return nil, err
 	}
 	return &mockConn{
-		sqlmockConn:  conn.(sqlmockConn),
-		Sqlmock:      unwrapMock(c.mock),
-		mismatches:   c.mock.mismatches,
-		transactions: c.mock.transactions,
+		sqlmockConn:   conn.(sqlmockConn),
+		Sqlmock:       unwrapMock(c.mock),
+		mismatches:    c.mock.mismatches,
+		transactions:  c.mock.transactions,
+		serverSetting: c.mock.serverSetting,
 	}, nil
 }
 
@@ -66,8 +67,9 @@ type mockConn struct {
 	sqlmockConn
 	sqlmock.Sqlmock
 
-	mismatches   *mismatches
-	transactions *openTransactions
+	mismatches    *mismatches
+	transactions  *openTransactions
+	serverSetting func(query string) (driver.Value, bool)
 
 	// tx is nil outside a transaction. database/sql serializes the calls on a connection.
 	tx *mockTx
@@ -128,7 +130,7 @@ func (c *mockConn) QueryContext(ctx context.Context, query string, args []driver
 	c.awaitOtherRollbacks()
 	c.meetSavepointExpectation(ctx)
 	rows, err := c.sqlmockConn.QueryContext(ctx, query, args)
-	if value, isSetting := serverSettings[query]; isSetting && isRejection(err) {
+	if value, isSetting := c.serverSetting(query); isSetting && isRejection(err) {
 		return &settingRows{value: value}, nil
 	}
 	return rows, c.check(err, query, args)

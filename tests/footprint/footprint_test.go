@@ -23,10 +23,12 @@ const (
 // smallModules are those that a GORM and PostgreSQL application already has, or that have less than 1 MB.
 var smallModules = []string{
 	"github.com/DATA-DOG/go-sqlmock",
+	"github.com/go-sql-driver/mysql",
 	"github.com/jackc/pgx/v5",
 	"github.com/pressly/goose/v3",
 	"github.com/standard-webhooks/standard-webhooks/libraries",
 	"golang.org/x/text",
+	"gorm.io/driver/mysql",
 	"gorm.io/driver/postgres",
 	"gorm.io/gorm",
 }

@@ -33,12 +33,13 @@ var errMocked = errors.New("mocked failure")
 type mockTest struct {
 	*testing.T
 
-	db       *gorm.DB
-	mock     *gormtest.Mock
-	expect   gormtest.Expectations
-	failures []string
-	logs     []string
-	cleanups []func()
+	dialector func(gorm.ConnPool) gorm.Dialector
+	db        *gorm.DB
+	mock      *gormtest.Mock
+	expect    gormtest.Expectations
+	failures  []string
+	logs      []string
+	cleanups  []func()
 }
 
 func (m *mockTest) Cleanup(fn func()) { m.cleanups = append(m.cleanups, fn) }
@@ -73,7 +74,7 @@ func inEachDialect(t *testing.T, name string, test, check func(m *mockTest)) {
 	for dialect, dialector := range dialects {
 		t.Run(name+"/"+dialect, func(t *testing.T) {
 			t.Parallel()
-			m := &mockTest{T: t}
+			m := &mockTest{T: t, dialector: dialector}
 			m.db, m.mock = gormtest.NewMockWith(m, dialector)
 			m.expect = gormtest.Expect(m.mock)
 			test(m)

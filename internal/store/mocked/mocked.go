@@ -1,7 +1,7 @@
 // Package mocked tells which connections belong to go-sqlmock. A mock rejects statements that the test does not
-// expect, so the library does without those that no test could foresee: writes of failures, which run in the
-// background, lock reservations, the isolation level, the settings of Citus and of a store, and the checks of a connection
-// or a transaction.
+// expect, so the library does without those that no test could foresee: sweeps and writes of failures, which run in
+// the background, lock reservations, the isolation level, the settings of Citus and of a store, and the checks of a
+// connection or a transaction.
 //
 // The package may import GORM and package store. It does not import go-sqlmock, which applications must not link.
 package mocked

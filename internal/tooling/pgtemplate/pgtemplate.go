@@ -54,7 +54,7 @@ func Open(serverDSN string, maxIdle int, options ...migrations.Option) (*Templat
 	if t.endsInEmptyValue() {
 		t.dsn += "''"
 	}
-	if _, err := t.configOf(newDatabaseName()); err != nil {
+	if _, err := t.configOf(NewDatabaseName()); err != nil {
 		return nil, err
 	}
 	if err := t.prepare(); err != nil {
@@ -66,7 +66,7 @@ func Open(serverDSN string, maxIdle int, options ...migrations.Option) (*Templat
 // endsInEmptyValue reports whether the DSN ends in a keyword, such as "password=", that would take an appended setting
 // for its value. Only the parser can tell that from a value that ends in "=".
 func (t *Template) endsInEmptyValue() bool {
-	_, err := t.configOf(newDatabaseName())
+	_, err := t.configOf(NewDatabaseName())
 	return err != nil && strings.HasSuffix(t.dsn, "=")
 }
 
@@ -77,7 +77,7 @@ func (t *Template) Copy() (string, error) { return t.copyOf(t.name) }
 func (t *Template) Empty() (string, error) { return t.copyOf("template0") }
 
 func (t *Template) copyOf(original string) (string, error) {
-	name := newDatabaseName()
+	name := NewDatabaseName()
 	if err := t.exec("CREATE DATABASE " + name + " TEMPLATE " + original + t.copyStrategy); err != nil {
 		return "", err
 	}
@@ -189,7 +189,7 @@ func (t *Template) exists(ctx context.Context, conn *pgx.Conn) (exists bool, err
 // create builds the template under a temporary name and then renames it, so a killed process cannot leave an
 // incomplete one. Connections to it are disallowed, because an open connection would prevent copying it.
 func (t *Template) create(ctx context.Context, conn *pgx.Conn) error {
-	draft := newDatabaseName()
+	draft := NewDatabaseName()
 	if _, err := conn.Exec(ctx, "CREATE DATABASE "+draft+" TEMPLATE template0"); err != nil {
 		return err
 	}
@@ -231,8 +231,11 @@ func templateName(role string, options []migrations.Option) (string, error) {
 	return "gormtest_template_" + hex.EncodeToString(sum[:8]), nil
 }
 
-// newDatabaseName returns gormtest_<unix time>_<random>. The time lets a later process recognize a stale database.
-func newDatabaseName() string {
+// DatabaseNamePattern is a regular expression for the results of [NewDatabaseName].
+const DatabaseNamePattern = `^gormtest_[0-9]{10}_[0-9a-z]{26}$`
+
+// NewDatabaseName returns gormtest_<unix time>_<random>. The time lets a later process recognize a stale database.
+func NewDatabaseName() string {
 	return fmt.Sprintf("gormtest_%d_%s", time.Now().Unix(), strings.ToLower(rand.Text()))
 }
 
@@ -240,7 +243,7 @@ func newDatabaseName() string {
 // belong to the current role, and have no connections.
 func dropStaleDatabases(ctx context.Context, conn *pgx.Conn) error {
 	rows, err := conn.Query(ctx, `SELECT datname FROM pg_database
-		WHERE datname ~ '^gormtest_[0-9]{10}_[0-9a-z]{26}$' AND pg_get_userbyid(datdba) = current_user
+		WHERE datname ~ '`+DatabaseNamePattern+`' AND pg_get_userbyid(datdba) = current_user
 		AND to_timestamp(split_part(datname, '_', 2)::bigint) < now() - interval '1 day'`)
 	if err != nil {
 		return err

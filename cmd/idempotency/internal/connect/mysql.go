@@ -6,9 +6,6 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"net/url"
-	"regexp"
-	"strings"
 	"time"
 
 	"github.com/go-sql-driver/mysql"
@@ -18,55 +15,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
-var (
-	// mysqlURL captures the user and password, the host and port or the socket, and the database with its parameters.
-	// golang-migrate writes the address in the driver's format, as in mysql://user@tcp(host)/database.
-	mysqlURL = regexp.MustCompile(`^\w+://(.*@)?(?:(?:(?:tcp)?\()?((?:[\w.-]*|\[.*\])(?::\d+)?)\)?|(unix\([^@]*\)))(/[^@]*)$`)
-
-	// mysqlDSN matches only unambiguous DSNs. If the driver mistook part of a password for another field, it could be
-	// printed; an unknown parameter, for example, is sent to the server in a SET statement.
-	mysqlDSN = regexp.MustCompile(`^(.*@)?(tcp[46]?|unix)?(\([^@]*\))?/[^/@?]+(\?(\w+=[^/@&]*&?)*)?$`)
-
-	// mysqlUnsafe matches a URL scheme, which the driver would parse as the user, and a parameter that makes it panic.
-	mysqlUnsafe = regexp.MustCompile(`^\w+://|[?&]strict=`)
-
-	sslModes = strings.NewReplacer("ssl-mode=DISABLED", "tls=false", "ssl-mode=PREFERRED", "tls=preferred",
-		"ssl-mode=REQUIRED", "tls=skip-verify", "ssl-mode=VERIFY_IDENTITY", "tls=true")
-)
-
-var (
-	errMalformedMySQLDSN = errors.New("invalid MySQL DSN: expected mysql://user:password@host:3306/database with special characters " +
-		"percent-encoded, or user:password@tcp(host:3306)/database. Only the parameters of go-sql-driver/mysql are supported")
-
-	errCustomMySQLTLS = errors.New("invalid MySQL DSN: tls must be true, false, skip-verify or preferred. " +
-		"The CLI cannot use a TLS configuration that the application registers")
-)
-
-// ParseMySQL parses a MySQL URL or a DSN in the driver's format. Its error never contains any part of text.
-//
-// It is not in package dsn, because gormtest would then link the MySQL driver.
+// ParseMySQL is [dsn.ParseMySQL] for a DSN that must name a database.
 func ParseMySQL(text string) (*mysql.Config, error) {
-	text = strings.TrimSpace(text)
-	parts := mysqlURL.FindStringSubmatch(text)
-	if parts != nil {
-		userInfo, err := url.PathUnescape(parts[1])
-		if err != nil {
-			return nil, errMalformedMySQLDSN
-		}
-		address := cmp.Or(parts[3], "tcp("+parts[2]+")")
-		text = userInfo + address + sslModes.Replace(parts[4])
+	config, err := dsn.ParseMySQL(text)
+	if err == nil && config.DBName == "" {
+		return nil, dsn.ErrMalformedMySQL
 	}
-	if !mysqlDSN.MatchString(text) || mysqlUnsafe.MatchString(text) {
-		return nil, errMalformedMySQLDSN
-	}
-	config, err := mysql.ParseDSN(text)
-	switch {
-	case err == nil:
-		return config, nil
-	case strings.Contains(err.Error(), "unknown config name"): // The driver has no error value for this.
-		return nil, errCustomMySQLTLS
-	}
-	return nil, errMalformedMySQLDSN
+	return config, err
 }
 
 func openMySQL(text string) (*sql.DB, gorm.Dialector, error) {

@@ -10,7 +10,6 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgtemplate"
 )
 
 func connect(t *testing.T, dsn string) *sql.DB {
@@ -84,9 +83,9 @@ func TestLogEndsWithTheTest(t *testing.T) {
 
 // A test without a server is not skipped.
 func TestNoServerFailsTheTest(t *testing.T) { //nolint:paralleltest // It replaces the server that all tests share.
-	original := sharedTemplate
-	defer func() { sharedTemplate = original }()
-	sharedTemplate = func() (*pgtemplate.Template, error) { return nil, errTry }
+	original := sharedServer
+	defer func() { sharedServer = original }()
+	sharedServer = func() (server, error) { return nil, errTry }
 	requireFailure(t, "try again", func(test *fakeTest) { DSN(test) })
 }
 
@@ -96,8 +95,12 @@ func TestBadServerErrorsHideThePassword(t *testing.T) {
 	for dsn, want := range map[string]string{
 		"postgres://someone:hush-hush@127.0.0.1:1/postgres":    "refused",
 		"postgres://someone:hush-hush/12@127.0.0.1:1/postgres": "percent-encoded",
+		"someone:hush-hush@tcp(127.0.0.1:1)/":                  "refused",
+		"'mysql://someone:hush-hush@127.0.0.1:1/shop'":         "refused",
+		"mysql://someone:hush-hush%@127.0.0.1:1/shop":          "percent-encoded",
+		"file:hush.db": "t.TempDir",
 	} {
-		_, err := openTemplate(dsn)
+		_, err := openServer(dsn)
 		text := fmt.Sprint(err)
 		if !strings.Contains(text, want) || !strings.Contains(text, dsnVariable) || strings.Contains(text, "hush") {
 			t.Errorf("got error %q, want %q and the variable, without the password", text, want)
