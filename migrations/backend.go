@@ -70,6 +70,9 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// protectionSQL returns the statements that follow the creation of any table, or "". They only read if there is nothing to do.
 	protectionSQL() string
 
+	// newTablesProtection is protectionSQL for the file of [ExportNew], which has just created the tables.
+	newTablesProtection(tables []store.Table) string
+
 	// inspect reads what already exists in the database, and sets the target's hasVersions.
 	inspect(ctx context.Context, db *sql.DB) error
 

@@ -141,6 +141,7 @@ func (baseBackend) checkSearchPath(context.Context, *sql.DB) error  { return nil
 func (baseBackend) checkSharedInbox(context.Context, *sql.DB) error { return nil }
 func (baseBackend) searchPathGuard() string                         { return "" }
 func (baseBackend) protectionSQL() string                           { return "" }
+func (baseBackend) newTablesProtection([]store.Table) string        { return "" }
 
 // inboxPlacementWarning is empty, because all tables are on one server.
 func (baseBackend) inboxPlacementWarning(context.Context, *sql.DB) (string, error) { return "", nil }

@@ -60,14 +60,14 @@ func (e *export) singleFile() (exportedFile, error) {
 
 	// The statements for partitions and the inbox come from migrations that accept an existing table.
 	up = strings.NewReplacer("TABLE IF NOT EXISTS", "TABLE", "INDEX IF NOT EXISTS", "INDEX").Replace(up)
-	up = paragraphs(up, t.backend.protectionSQL())
+	up = paragraphs(up, t.backend.newTablesProtection(tables))
 
 	header := "-- Keep the following lines. They tell later exports which of the library's migrations this file includes.\n"
 	for _, m := range e.all {
 		header += t.markerLine(m)
 	}
 	dialectGuard := "-- Fails on any other kind of database.\n" + t.backend.dialectGuard()
-	text := paragraphs(header, upAnnotation, dialectGuard, t.backend.existingTablesGuard(tables), up, downAnnotation, down)
+	text := paragraphs(header, upAnnotation+dialectGuard, t.backend.existingTablesGuard(tables), up, downAnnotation, down)
 	return exportedFile{title: e.all[0].title(), text: text}, nil
 }
 
@@ -88,25 +88,11 @@ func paragraphs(parts ...string) string {
 
 // existingTablesMessage stays within the limits of [mysqlBackend.failIf]. Its flags are in parentheses for the same
 // reason as in [wrongDialectLiteral].
-const existingTablesMessage = "One of the tables already exists. Delete this file and export again. " +
-	"If the library created the table: omit the flag (--new). If it is yours: set another name (--table and Config.Table)."
-
-const existingTablesComment = "-- Fails if one of the tables already exists.\n"
-
-// existingTablesGuard looks in the whole search path, because a new table would hide the keys of one in a later schema.
-func (b *postgresBackend) existingTablesGuard(tables []store.Table) string {
-	var conditions []string
-	for _, table := range tables {
-		name := store.QuoteLiteral(table.Quoted())
-		if b.schemaPerTenant {
-			name = "quote_ident(current_schema()) || '.' || " + name
-		}
-		conditions = append(conditions, "to_regclass("+name+") IS NOT NULL")
-	}
-	const message = existingTablesMessage + "\n  If the table is in a later schema of the search path: add (--schema-per-tenant) " +
-		"to give each tenant its own. Without tenants: also specify that schema (--table)."
-	return existingTablesComment + b.failIf(strings.Join(conditions, "\n  OR "), message) + "\n" + b.searchPathGuard()
-}
+const (
+	existingTablesMessage = existingTablesProblem + existingTablesRemedy
+	existingTablesProblem = "One of the tables already exists. Delete this file and export again. "
+	existingTablesRemedy  = "If the library created the table: omit the flag (--new). If it is yours: set another name (--table and Config.Table)."
+)
 
 // existingTablesGuard checks all tables before the first is created, because MySQL cannot roll back CREATE TABLE.
 func (b mysqlBackend) existingTablesGuard(tables []store.Table) string {
@@ -114,7 +100,7 @@ func (b mysqlBackend) existingTablesGuard(tables []store.Table) string {
 	for _, table := range tables {
 		conditions = append(conditions, "\n  EXISTS (SELECT 1 FROM information_schema.TABLES"+mysqlWhereTable(table)+")")
 	}
-	return existingTablesComment + b.failIf(strings.Join(conditions, " OR"), existingTablesMessage)
+	return "-- Fails if one of the tables already exists.\n" + b.failIf(strings.Join(conditions, " OR"), existingTablesMessage)
 }
 
 // existingTablesGuard is only a comment, because CREATE TABLE fails and SQLite rolls the whole file back.

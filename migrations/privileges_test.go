@@ -38,13 +38,7 @@ func TestEveryMethodRevokesTheAccessOfAnAPI(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
 	methods := maps.Clone(migrationMethods)
-	methods["ExportNew"] = func(t *testing.T, pool *sql.DB, opts ...migrations.Option) error {
-		dir := t.TempDir()
-		_, err := migrations.ExportNew(dir, opts...)
-		noError(t, err)
-		_, err = gooseProvider(t, pool, os.DirFS(dir), "goose_db_version").Up(t.Context())
-		return err
-	}
+	methods["ExportNew"] = applySingleFile
 	for method, migrate := range methods {
 		for layout, opts := range map[string][]migrations.Option{
 			"default": nil,

@@ -17,12 +17,9 @@ CREATE TABLE idempotency_keys (
 ) WITH (fillfactor = 85);
 
 -- Finds the events of a time range, for the CLI and the web UI.
-CREATE INDEX idx_idempotency_keys_claimed_at
-  ON idempotency_keys USING BRIN (claimed_at) WITH (autosummarize = true);
-
+CREATE INDEX idx_idempotency_keys_claimed_at ON idempotency_keys USING BRIN (claimed_at) WITH (autosummarize = true);
 -- Finds keys that were claimed but never completed, for monitoring. It is normally empty.
 CREATE INDEX idx_idempotency_keys_incomplete ON idempotency_keys (claimed_at) WHERE completed_at IS NULL;
-
 -- Finds expired keys, for the sweeper.
 CREATE INDEX idx_idempotency_keys_expires_at ON idempotency_keys (expires_at, claimed_at);
 
@@ -36,7 +33,6 @@ CREATE TABLE idempotency_keys_failures (
   reason   TEXT NOT NULL,
   PRIMARY KEY (source, event_id)
 );
-
 -- Finds recent failures to list, and old ones to delete.
 CREATE INDEX idx_idempotency_keys_failed_at ON idempotency_keys_failures (last_at);
 
