@@ -26,7 +26,7 @@ func TestEndingAStuckEventOnMySQL(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
 		db := testsql.Open(t, dsn)
-		runSteps(t, dsn, []step{{durableCommits(t), "doctor", 0, "NOT CHECKED  long-holder|docs/operations.md#long-holder"}})
+		runSteps(t, dsn, []step{{durableCommits(t), "doctor --json", 0, "docs/operations.md#long-holder"}})
 
 		frozen := make(chan int64, 1)
 		resume := make(chan struct{})
