@@ -37,9 +37,8 @@ func newProject(t *testing.T) *project {
 	p := &project{dir: t.TempDir(), readme: string(readme)}
 	p.env = append(os.Environ(), "GOWORK=off", "GOBIN="+bin, "PATH="+bin+":"+os.Getenv("PATH"), "CLONE="+checkout)
 
-	const withoutOtherDrivers = "-tags no_clickhouse,no_libsql,no_mssql,no_vertica,no_ydb"
 	requireNoError(t, p.run(t, p.documented(t, "go -C ../idempotency install", "../idempotency", `"$CLONE"`)))
-	requireNoError(t, p.run(t, p.documented(t, "go install github.com/pressly", "install", "install "+withoutOtherDrivers)))
+	requireNoError(t, p.run(t, p.documented(t, "go install -tags", "no_mysql,no_sqlite3,", "")))
 
 	p.env = append(p.env, "GOMODCACHE="+t.TempDir(), "GOPROXY=off")
 	return p
