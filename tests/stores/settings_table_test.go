@@ -95,8 +95,8 @@ var gormConfigSettings = []setting{
 			c.Build(builder)
 		}}
 	})},
-	{field: "Plugins", value: valueOf(func(*appSettings) any {
-		return map[string]gorm.Plugin{"keys": idempotency.New(testdb.Configure(t, idempotency.Config{}))}
+	{field: "Plugins", value: valueOf(func(a *appSettings) any {
+		return map[string]gorm.Plugin{"keys": idempotency.New(testdb.Configure(a.t, idempotency.Config{}))}
 	})},
 	{field: "ConnPool", omitted: "every dialector replaces it: see their field Conn"},
 	{field: "Dialector", omitted: "gorm.Open replaces it with its first argument"},
