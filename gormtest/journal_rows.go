@@ -35,7 +35,8 @@ func createRowJournal(r *Recorder, db *gorm.DB, dialectSQL rowJournalSQL) (journ
 	builder := &rowJournalBuilder{recorder: r, db: db, sql: dialectSQL}
 	if err := builder.build(); err != nil {
 		partial := journal{dropStatements: builder.dropStatements}
-		return partial, fmt.Errorf("track changed rows: %w; use a separate database with privileges to create tables and triggers", err)
+		return partial, fmt.Errorf("track changed rows: %w; use a separate database with privileges to create tables and triggers, "+
+			"and on MySQL connect as root", err)
 	}
 	return journal{
 		busyQuery: "SELECT FALSE", // A relayConn rolls back before it reports a crash.

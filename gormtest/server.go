@@ -58,6 +58,9 @@ func openServer(serverDSN string) (s server, err error) {
 	default:
 		err = errors.New("the DSN is for SQLite, which needs no server: open a file in t.TempDir() instead")
 	}
+	if errors.Is(err, dsn.ErrMalformed) {
+		err = fmt.Errorf("%w; for MySQL, write user:password@tcp(host:3306)/?parseTime=true", err)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("prepare the test server (%s): %w", dsnVariable, err)
 	}
@@ -79,7 +82,7 @@ func newDatabase(t testing.TB, create func(server) (name string, err error)) str
 	s := requireServer(t)
 	name, err := create(s)
 	if err != nil {
-		t.Fatalf("gormtest: create a database: %v", err)
+		t.Fatalf("gormtest: create a database, which the role in %s must be allowed to do: %v", dsnVariable, err)
 	}
 	t.Cleanup(func() {
 		if err := s.Drop(name); err != nil {

@@ -98,7 +98,8 @@ func TestBadServerErrorsHideThePassword(t *testing.T) {
 		"someone:hush-hush@tcp(127.0.0.1:1)/":                  "refused",
 		"'mysql://someone:hush-hush@127.0.0.1:1/shop'":         "refused",
 		"mysql://someone:hush-hush%@127.0.0.1:1/shop":          "percent-encoded",
-		"file:hush.db": "t.TempDir",
+		"someone:hush-hush@127.0.0.1:1/shop":                   "@tcp(host:3306)",
+		"file:hush.db":                                         "t.TempDir",
 	} {
 		_, err := openServer(dsn)
 		text := fmt.Sprint(err)

@@ -37,7 +37,8 @@ const existingTablesTemplate = `  IF %s THEN
   END IF;
 `
 
-// firstSchemaCheck skips the same placeholders as postgres.FirstSchemaSQL. It splits a name that has a comma, which then fails.
+// firstSchemaCheck skips $user as the default paths of PostgreSQL and Supabase spell it. It is stricter than
+// postgres.FirstSchemaSQL: another spelling fails, and so does a name with a comma.
 const firstSchemaCheck = `  -- Default paths begin with $user, which need not exist. The space keeps a name such as 42 from being read as an OID.
   FOREACH entry IN ARRAY string_to_array(current_setting('search_path'), ',') LOOP
     first_schema := to_regnamespace(CASE WHEN trim(entry) IN ('"$user"', '$user') THEN quote_ident(current_user) ELSE ' ' || entry END);

@@ -55,7 +55,7 @@ func run() error {
 	pool.SetMaxOpenConns(poolSize)
 	pool.SetMaxIdleConns(poolSize)
 
-	// The handlers rely on no stricter level. From version 11.6.2, MariaDB needs that choice.
+	// MySQL and MariaDB require a level. The handlers rely on no stricter one.
 	if err := gormDB.Use(idempotency.New(idempotency.Config{Isolation: sql.LevelReadCommitted})); err != nil {
 		return err
 	}

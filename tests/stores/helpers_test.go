@@ -5,6 +5,8 @@
 package stores_test
 
 import (
+	"cmp"
+	"database/sql"
 	"errors"
 	"slices"
 	"strings"
@@ -75,6 +77,9 @@ func (b backend) connect(t testing.TB, dsn string, config idempotency.Config) *g
 	pool, err := db.DB()
 	requireNoError(t, err)
 	t.Cleanup(func() { pool.Close() })
+	if db.Name() == "mysql" { // The test's name may not show that.
+		config.Isolation = cmp.Or(config.Isolation, sql.LevelReadCommitted)
+	}
 	requireNoError(t, db.Use(idempotency.New(testdb.Configure(t, config))))
 	return db
 }

@@ -32,7 +32,7 @@ var (
 		"percent-encoded, or user:password@tcp(host:3306)/database. Only the parameters of go-sql-driver/mysql are supported")
 
 	errCustomMySQLTLS = errors.New("invalid MySQL DSN: tls must be true, false, skip-verify or preferred. " +
-		"The CLI cannot use a TLS configuration that the application registers")
+		"A TLS configuration that the application registers is not known to this program")
 )
 
 // ParseMySQL parses a MySQL URL or a DSN in the driver's format. Its error never contains any part of text.
