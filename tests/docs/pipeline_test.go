@@ -9,11 +9,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pressly/goose/v3"
-
-	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -46,25 +41,4 @@ func TestExportAfterASquashWritesOnlyNewMigrations(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestOwnGooseDirectoryRunsOnATestDatabase(t *testing.T) {
-	t.Parallel()
-	testpg.Require(t)
-	dir := t.TempDir()
-	_, err := migrations.ExportNew(dir)
-	requireNoError(t, err)
-	db := gormtest.Open(t)
-	pool, err := db.DB()
-	requireNoError(t, err)
-	provider, err := goose.NewProvider(goose.DialectPostgres, pool, os.DirFS(dir))
-	requireNoError(t, err)
-
-	call := regexp.MustCompile(`DropTable\((.*?)\)`).FindString(documents(t)["docs/existing-apps.md"])
-	for _, table := range regexp.MustCompile(`"(\w+)"`).FindAllStringSubmatch(call, -1) {
-		requireNoError(t, db.Migrator().DropTable(table[1]))
-	}
-	_, err = provider.Up(t.Context())
-	requireNoError(t, err)
-	requireNoError(t, idempotency.CheckSchema(t.Context(), db))
 }

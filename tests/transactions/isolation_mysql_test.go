@@ -81,12 +81,11 @@ func TestMySQLRefusesNoDeliveryAfterStartup(t *testing.T) {
 	}, testdb.MySQL)
 }
 
-// ledgerRace is a handler that leaves wallet 7 with one entry. Another event interrupts it between its two parts.
+// ledgerRace is a handler that leaves wallet 7 with one entry. Another event interrupts it when it calls pause.
 type ledgerRace struct {
-	before func(tx *gorm.DB) error
-	after  func(tx *gorm.DB, number int) error
+	handler func(tx *gorm.DB, number int, pause func()) error
 
-	// overlaps makes both events run their first parts before either continues. Otherwise the second event runs as a whole.
+	// overlaps makes both events reach the pause before either continues. Otherwise the second event runs as a whole.
 	overlaps bool
 	wrongAt  sql.IsolationLevel
 }
@@ -95,23 +94,29 @@ func addEntry(tx *gorm.DB, number int) error {
 	return tx.Create(&ledgerEntry{Wallet: 7, Number: number}).Error
 }
 
-func addEntryIfNone(tx *gorm.DB, number int) error {
+// addFirstEntry takes a lock, counts the entries, and adds one if there is none.
+func addFirstEntry(tx *gorm.DB, lock string, number int, afterCount func()) error {
+	if err := inOrder(lock)(tx); err != nil {
+		return err
+	}
 	var entries int64
-	if err := tx.Model(&ledgerEntry{}).Where("wallet = 7").Count(&entries).Error; err != nil || entries > 0 {
+	err := tx.Model(&ledgerEntry{}).Where("wallet = 7").Count(&entries).Error
+	afterCount()
+	if err != nil || entries > 0 {
 		return err
 	}
 	return addEntry(tx, number)
 }
 
-// inStore returns a store's transaction, which takes a lock and then adds the first entry.
-func inStore(lock string) func(*gorm.DB, int) error {
-	return func(tx *gorm.DB, number int) error {
-		return tx.Transaction(func(store *gorm.DB) error {
-			if err := inOrder(lock)(store); err != nil {
-				return err
-			}
-			return addEntryIfNone(store, number)
-		})
+// readThenCallStore returns a handler that reads another table, and then calls a store that takes a lock.
+func readThenCallStore(lock string) func(*gorm.DB, int, func()) error {
+	return func(tx *gorm.DB, number int, pause func()) error {
+		err := inOrder("SELECT * FROM orders")(tx)
+		pause()
+		if err != nil {
+			return err
+		}
+		return tx.Transaction(func(store *gorm.DB) error { return addFirstEntry(store, lock, number, func() {}) })
 	}
 }
 
@@ -119,14 +124,7 @@ func inStore(lock string) func(*gorm.DB, int) error {
 func (race ledgerRace) run(t *testing.T, db *gorm.DB) int {
 	t.Helper()
 	deliver := func(number int, pause func()) error {
-		handler := func(tx *gorm.DB) error {
-			err := race.before(tx)
-			pause()
-			if err != nil {
-				return err
-			}
-			return race.after(tx, number)
-		}
+		handler := func(tx *gorm.DB) error { return race.handler(tx, number, pause) }
 		for {
 			if err := fixture.ViaDo(db, fmt.Sprint(number), handler); !idempotency.Transient(err) {
 				return err
@@ -157,28 +155,30 @@ func (race ledgerRace) run(t *testing.T, db *gorm.DB) int {
 // This is why MySQL has no default level, and why the advice names only READ COMMITTED and SERIALIZABLE.
 func TestOnlySerializableIsRightForAllCodeOnMySQL(t *testing.T) {
 	t.Parallel()
-	read := inOrder("SELECT * FROM orders")
 	races := map[string]ledgerRace{
 		"lock an absent row, count, insert": {
-			before:   inOrder(lockLedger),
-			after:    addEntryIfNone,
+			handler:  func(tx *gorm.DB, number int, pause func()) error { return addFirstEntry(tx, lockLedger, number, pause) },
 			overlaps: true,
 			wrongAt:  sql.LevelReadCommitted,
 		},
 		"delete the children, insert": {
-			before:   inOrder("DELETE FROM ledger_entries WHERE wallet = 7"),
-			after:    addEntry,
+			handler: func(tx *gorm.DB, number int, pause func()) error {
+				err := tx.Exec("DELETE FROM ledger_entries WHERE wallet = 7").Error
+				pause()
+				if err != nil {
+					return err
+				}
+				return addEntry(tx, number)
+			},
 			overlaps: true,
 			wrongAt:  sql.LevelReadCommitted,
 		},
 		"read, and a store locks a parent": {
-			before:  read,
-			after:   inStore("SELECT * FROM wallets WHERE id = 1 FOR UPDATE"),
+			handler: readThenCallStore("SELECT * FROM wallets WHERE id = 1 FOR UPDATE"),
 			wrongAt: idempotency.ConnectionIsolation,
 		},
 		"read, and a store locks an absent row": {
-			before:  read,
-			after:   inStore("SELECT * FROM wallets WHERE id = 7 FOR UPDATE"),
+			handler: readThenCallStore("SELECT * FROM wallets WHERE id = 7 FOR UPDATE"),
 			wrongAt: idempotency.ConnectionIsolation,
 		},
 	}
