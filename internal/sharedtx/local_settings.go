@@ -37,12 +37,6 @@ func (s savedSetting) selectsTenant() bool {
 	return s.Name == "search_path" || s.Name == "role" || strings.Contains(s.Name, ".")
 }
 
-// seesForeignTenant reports whether a transaction that s does not belong to has changed the tenant. Even a read of s must then
-// wait for the transactions of other goroutines.
-func (s *Subtx) seesForeignTenant() bool {
-	return slices.ContainsFunc(s.t.settings, func(saved savedSetting) bool { return saved.selectsTenant() && !s.Within(saved.tx) })
-}
-
 // watchSettings must be called before a statement of s is sent. It returns an error if the statement must not run.
 func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mode access) error {
 	t := s.t

@@ -12,9 +12,9 @@ import (
 )
 
 // The server's locks belong to the whole transaction, so nested transactions never block each other there. This file
-// serializes them instead: from its first write or lock until it ends, a nested transaction blocks the writes and locks
-// of other goroutines. Goroutines that were started inside it are exempt, because it may be waiting for them.
-// With ContextOnly they are not tracked, and wait like any other.
+// serializes them instead: from its first write or lock until it ends, a nested transaction blocks the statements
+// of other goroutines, which would also see its rows and settings. Goroutines that were started inside it are exempt, because it
+// may be waiting for them. With ContextOnly they are not tracked, and wait like any other.
 //
 // The methods of Transaction in this file require the connection lock, and hold it when they return.
 
@@ -23,25 +23,30 @@ type writer struct {
 	tx *Subtx
 	// firstQuery is the first statement that did so. Error messages name its table.
 	firstQuery string
+	// blocksReads is false while it has only sent reads that count as locks.
+	blocksReads bool
 }
 
-// waiter is a write that is blocked by a writer.
+// waiter is a statement that is blocked by a writer.
 type waiter struct {
-	// tx is the logical transaction that the write belongs to.
+	// tx is the logical transaction that the statement belongs to.
 	tx *Subtx
-	// current is the subtransaction that the writing goroutine is in, or nil.
+	// current is the subtransaction that the sending goroutine is in, or nil.
 	current   *Subtx
 	goroutine int64
-	// ready is signalled when no writer blocks the write any more.
+	// takesLock reports that the statement writes, or counts as a lock.
+	takesLock bool
+	// ready is signalled when no writer blocks the statement any more.
 	ready chan struct{}
 }
 
-// isBlockedBy reports whether the write must wait for tx to end.
-func (w *waiter) isBlockedBy(tx *Subtx) bool {
-	belongsToTx := w.tx.Within(tx)
-	startedInTx := w.current.entered(tx)
-	beganTx := w.goroutine == tx.goroutine
-	return !belongsToTx && !startedInTx && !beganTx
+// isBlockedBy reports whether the statement must wait for the transaction of other to end.
+func (w *waiter) isBlockedBy(other writer) bool {
+	conflicts := w.takesLock || other.blocksReads
+	belongsToTx := w.tx.Within(other.tx)
+	startedInTx := w.current.entered(other.tx)
+	beganTx := w.goroutine == other.tx.goroutine
+	return conflicts && !belongsToTx && !startedInTx && !beganTx
 }
 
 // signal wakes the waiter. It never blocks.
@@ -52,12 +57,18 @@ func (w *waiter) signal() {
 	}
 }
 
-// acquireWriteAccess waits until no other goroutine's transaction blocks a write of sub, and then registers sub's
-// transaction as a writer. It releases the connection lock while it waits.
-func (t *Transaction) acquireWriteAccess(ctx context.Context, sub *Subtx, query string) error {
+// awaitTurn waits until no other goroutine's transaction blocks a statement of sub. If that statement writes or locks, it then
+// registers sub's transaction as a writer. It releases the connection lock while it waits.
+func (t *Transaction) awaitTurn(ctx context.Context, sub *Subtx, query string, mode access) (err error) {
+	takesLock := mode == writeAccess
+	if !takesLock {
+		if takesLock, err = t.treatsReadAsLock(ctx, sub); err != nil {
+			return err
+		}
+	}
 	tx := sub.logicalTx()
 	if len(t.writers) > 0 {
-		w := &waiter{tx: tx, current: Current(), goroutine: goroutine.ID(), ready: make(chan struct{}, 1)}
+		w := &waiter{tx: tx, current: Current(), goroutine: goroutine.ID(), takesLock: takesLock, ready: make(chan struct{}, 1)}
 		err := t.wait(ctx, w)
 		if timeout, ok := errors.AsType[waitTimeoutError](err); ok {
 			_ = sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
@@ -66,8 +77,8 @@ func (t *Transaction) acquireWriteAccess(ctx context.Context, sub *Subtx, query 
 			return err
 		}
 	}
-	if t.isOpen(tx) && !t.isWriter(tx) {
-		t.writers = append(t.writers, writer{tx: tx, firstQuery: query})
+	if takesLock && t.isOpen(tx) {
+		t.addWriter(writer{tx: tx, firstQuery: query, blocksReads: mode == writeAccess})
 	}
 	t.wakeNextWaiter() // A single statement does not become a writer, so the next waiter may be able to proceed.
 	return nil
@@ -94,7 +105,7 @@ func (t *Transaction) wait(ctx context.Context, w *waiter) error {
 		case timedOut:
 			t.removeWaiter(w)
 			err := waitTimeoutError{table: sqltext.WrittenTable(blocker.firstQuery)}
-			t.markRollbackOnly("a queued write did not run", err)
+			t.markRollbackOnly("a queued statement did not run", err)
 			return err
 		}
 
@@ -130,7 +141,7 @@ func (t *Transaction) sleepUnlocked(ctx context.Context, w *waiter, timeout <-ch
 // blockerOf returns the first writer that w must wait for, or nil.
 func (t *Transaction) blockerOf(w *waiter) *writer {
 	for i := range t.writers {
-		if w.isBlockedBy(t.writers[i].tx) {
+		if w.isBlockedBy(t.writers[i]) {
 			return &t.writers[i]
 		}
 	}
@@ -154,11 +165,17 @@ func (t *Transaction) removeWaiter(w *waiter) {
 // isOpen reports whether sub is a nested transaction that has not ended.
 func (t *Transaction) isOpen(sub *Subtx) bool { return slices.Contains(t.open, sub) }
 
-func (t *Transaction) isWriter(tx *Subtx) bool {
-	return slices.ContainsFunc(t.writers, func(w writer) bool { return w.tx == tx })
+// addWriter registers added, unless its transaction is a writer already.
+func (t *Transaction) addWriter(added writer) {
+	index := slices.IndexFunc(t.writers, func(w writer) bool { return w.tx == added.tx })
+	if index < 0 {
+		t.writers = append(t.writers, added)
+	} else if added.blocksReads {
+		t.writers[index].blocksReads = true
+	}
 }
 
-// waitTimeoutError is returned for a write that one transaction has blocked for too long.
+// waitTimeoutError is returned for a statement that one transaction has blocked for too long.
 type waitTimeoutError struct {
 	// table is the first table that the blocking transaction wrote to. It is empty if that is unknown.
 	table string
@@ -171,7 +188,7 @@ func (e waitTimeoutError) reason() string {
 	if e.table != "" {
 		table = e.table
 	}
-	return fmt.Sprintf("a write timed out after %v waiting for another goroutine's open transaction in the same handler, "+
-		"which has written to or locked %s; if that transaction is waiting for this write, "+
-		"use its tx for the write, or start this goroutine inside it", internalTimeout, table)
+	return fmt.Sprintf("a statement timed out after %v waiting for another goroutine's open transaction in the same handler, "+
+		"which has written to or locked %s; if that transaction is waiting for this statement, "+
+		"use its tx for the statement, or start this goroutine inside it", internalTimeout, table)
 }

@@ -219,20 +219,20 @@ func TestClearingProfilerLabelsDoesNotDeadlock(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
-// Reads do not wait for an open transaction. Neither do writes through that transaction's handle in another goroutine.
-func TestReadsDoNotWaitForATransaction(t *testing.T) {
+// A write through an open transaction's handle does not wait for that transaction, even in another goroutine.
+func TestWriteThroughATransactionsHandleDoesNotWait(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openStock(t)
 		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
 			locked := make(chan *gorm.DB)
-			readsDone := make(chan struct{})
+			mayEnd := make(chan struct{})
 			all := make(chan error)
 			go func() {
 				all <- db.WithContext(tx.Statement.Context).Transaction(func(tx *gorm.DB) error {
 					err := stockDecrements["a single statement"](tx)
 					locked <- tx
-					<-readsDone
+					<-mayEnd
 					return err
 				})
 			}()
@@ -245,8 +245,8 @@ func TestReadsDoNotWaitForATransaction(t *testing.T) {
 			if err := update(ctx); !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("write outside the open transaction: got %v, want DeadlineExceeded", err)
 			}
-			err := errors.Join(db.Take(&stock{}, 1).Error, tx.Take(&stock{}, 1).Error, fixture.WriteOrder(inner))
-			close(readsDone)
+			err := fixture.WriteOrder(inner)
+			close(mayEnd)
 			return errors.Join(err, <-all, update(tx.Statement.Context)) // Without a retry, the expired write fails the delivery.
 		})
 		fixture.RequireNoError(t, err)
