@@ -218,3 +218,26 @@ func TestDeliveryCommitsAtTheStricterLevelOfSynchronousCommit(t *testing.T) {
 		}
 	}, testdb.PostgreSQL)
 }
+
+func TestStoresSettingIsRestoredWhateverItsName(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		names := []string{"transaction.tenant", "transactions.id", "session.tenant", "local.tenant", "schema.tenant", "seed.tenant"}
+		if fixture.QueryValue[bool](t, db, "SELECT current_setting('transaction_timeout', true) IS NOT NULL") {
+			names = append(names, "transaction_timeout")
+		}
+		fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+			for _, name := range names {
+				for _, change := range []string{"SELECT set_config('%s', '7h', true)", "SET LOCAL %s = '7h'"} {
+					change = fmt.Sprintf(change, name)
+					fixture.RequireNoError(t, fixture.GlobalHandle(db, tx).Transaction(inOrder(change)))
+					if fixture.QueryValue[bool](t, tx, "SELECT current_setting(?) = '7h'", name) {
+						t.Errorf("%s has outlasted the store's transaction", change)
+					}
+				}
+			}
+			return nil
+		}))
+	}, testdb.PostgreSQL)
+}

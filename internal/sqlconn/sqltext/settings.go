@@ -57,13 +57,15 @@ func longestChange(changes []settingChange, name string) Lifetime {
 // restored. args are the values of $1, $2 and so on. A name is "" if it is neither a literal nor a parameter.
 func LocalSettings(query string, args []any) (names []string) {
 	for _, change := range settingChanges(query, args) {
-		canRestore := change.name != "seed" && !strings.HasPrefix(change.name, "transaction")
-		if canRestore && !change.isForSession {
+		if !change.isForSession && !slices.Contains(irreversibleSettings, change.name) {
 			names = append(names, change.name)
 		}
 	}
 	return names
 }
+
+// irreversibleSettings cannot be read, or cannot be changed back after a transaction's first query.
+var irreversibleSettings = []string{"seed", "transaction_deferrable", "transaction_isolation", "transaction_read_only"}
 
 // OnlySetsOrReads reports whether each statement in query is a SET or a read.
 func OnlySetsOrReads(query string) bool {
@@ -95,13 +97,14 @@ var settingsOfKeyword = map[string][]string{
 	"names":           {"client_encoding"},
 	"schema":          {"search_path"},
 	"time":            {"timezone"},
+	"transaction":     nil,
 	"xml":             {"xmloption"},
 }
 
 // changesInSet examines the rest of a SET statement.
 func (l *lexer) changesInSet() (changes []settingChange) {
-	isLocal := l.accept("LOCAL")
-	l.accept("SESSION")
+	isLocal := l.acceptScope("LOCAL")
+	l.acceptScope("SESSION")
 	parts := []string{l.next().unquoted()}
 	for l.accept(".") {
 		parts = append(parts, l.next().unquoted())
@@ -115,6 +118,16 @@ func (l *lexer) changesInSet() (changes []settingChange) {
 		changes = append(changes, settingChange{name: name, isLocal: isLocal, isForSession: !isLocal})
 	}
 	return changes
+}
+
+// acceptScope is accept, except that it leaves the first part of a name such as session.tenant.
+func (l *lexer) acceptScope(keyword string) bool {
+	ahead := *l
+	isScope := ahead.accept(keyword) && !ahead.accept(".")
+	if isScope {
+		*l = ahead
+	}
+	return isScope
 }
 
 // changesInCalls examines the calls of set_config in the rest of a statement.
