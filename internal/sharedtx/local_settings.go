@@ -13,6 +13,7 @@ import (
 
 // On PostgreSQL, SET LOCAL lasts until the transaction ends, but a nested transaction is only a savepoint. Its rollback restores
 // the settings. This file makes its commit do so too, and keeps the statements of other handles from running as its tenant.
+// It closes cursors in the same way.
 //
 // The methods require the connection lock.
 
@@ -43,7 +44,11 @@ func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mod
 	if watcher, watches := t.Dialect.(store.SettingsWatcher); watches {
 		watcher.WatchSettings(query, args)
 	}
-	names := s.changedSettings(query, args)
+	var names []string
+	if tx := s.settingsTx(); t.mustRestore(tx) {
+		names = sqltext.LocalSettings(query, args)
+		tx.cursors = append(tx.cursors, sqltext.DeclaredCursors(query)...)
+	}
 	if err := s.saveSettings(ctx, names); err != nil {
 		return err
 	}
@@ -57,7 +62,7 @@ func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mod
 		if !s.Within(saved.tx) {
 			return s.reject(fmt.Sprintf(reasonForeignSetting, saved.Name))
 		}
-		if mode == writeAccess && saved.tx.changesBeforeTenant == nil {
+		if mode == writeAccess && !s.isReadOnly() && saved.tx.changesBeforeTenant == nil {
 			if err := s.countChangesFor(ctx, saved.tx); err != nil {
 				return err
 			}
@@ -89,17 +94,10 @@ func (s *Subtx) settingsTx() *Subtx {
 	return s.logicalTx()
 }
 
-// changedSettings returns the names of the settings that a statement of s changes until a nested transaction ends.
-func (s *Subtx) changedSettings(query string, args []any) []string {
-	t := s.t
-	if _, hasSettings := t.Dialect.(store.LocalSettings); !hasSettings || !t.isOpen(s.settingsTx()) {
-		return nil
-	}
-	names := sqltext.LocalSettings(query, args)
-	if len(names) > 0 && mocked.Is(t.Pool) {
-		return nil
-	}
-	return names
+// mustRestore reports whether the commit of tx must end its settings and cursors, because the server does not.
+func (t *Transaction) mustRestore(tx *Subtx) bool {
+	_, hasSettings := t.Dialect.(store.LocalSettings)
+	return hasSettings && t.isOpen(tx) && !mocked.Is(t.Pool)
 }
 
 // saveSettings reads those of the settings that the transaction of s has not changed yet.
@@ -139,19 +137,21 @@ func (s *Subtx) restoreSettings() error {
 		}
 		original = append(original, saved.Setting)
 	}
-	if len(original) == 0 {
+	if len(original) == 0 && len(s.cursors) == 0 {
 		return nil
 	}
 
-	const query = "COMMIT" // The supervisor sees the errors of the triggers as those of the commit.
 	dialect := t.Dialect.(store.LocalSettings)
 	c := conn{connector: connector{subtx: s}, begun: s}
-	ctx, done := c.supervise(s.ctx, &Statement{Query: query})
-	err := t.runStatement(ctx, s, query, writeAccess, func() error {
+	ctx, done := c.supervise(s.ctx, &Statement{Query: "COMMIT"}) // The errors of the triggers are those of the commit.
+	err := t.runStatement(ctx, s, "", writeAccess, func() error {
 		if s.changesBeforeTenant != nil { // At the real commit, the triggers would lack the tenant.
 			if err := dialect.RunDeferredTriggers(ctx, t.Conn, s.changesBeforeTenant); err != nil {
 				return err
 			}
+		}
+		if err := dialect.CloseCursors(ctx, t.Conn, s.cursors); err != nil {
+			return err
 		}
 		return dialect.RestoreSettings(ctx, t.Conn, original)
 	})

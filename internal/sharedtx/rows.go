@@ -202,7 +202,7 @@ func (r *rows) scanInto(row []driver.Value) error {
 
 // end closes source and records the result's error.
 func (r *rows) end(err error) {
-	r.err = r.target.Finish(cmp.Or(err, r.source.Close()))
+	r.err = r.subtx.explainReadOnly(r.target.Finish(cmp.Or(err, r.source.Close())))
 	r.source = nil
 	if r.done != nil {
 		r.done(r.err)

@@ -78,6 +78,46 @@ func OnlySetsOrReads(query string) bool {
 	return true
 }
 
+// LeavesData reports whether each statement in query reads, or only uses the session's settings, variables and cursors.
+func (s Syntax) LeavesData(query string) bool {
+	l := s.lexer(query)
+	for first := range l.statements() {
+		if !l.leavesData(l.skipSetStatement(first)) {
+			return false
+		}
+	}
+	return !l.malformed
+}
+
+func (l *lexer) leavesData(first token) bool {
+	switch {
+	case first.is("RESET", "FETCH", "MOVE", "CLOSE"):
+		return !l.mysql
+	case first.is("DECLARE"):
+		return l.hasNoLockOr()
+	case first.is("PRAGMA"):
+		return l.find("=").endsStatement()
+	case first.is("SET") && !l.mysql:
+		return true
+	case l.mysql && first.is("SET", "SELECT"): // They can assign the result of a query to a variable.
+		changesServer := first.is("SET") && l.accept("GLOBAL", "PERSIST", "PERSIST_ONLY", "PASSWORD", "DEFAULT")
+		return !changesServer && l.hasNoLockOr("OUTFILE", "DUMPFILE")
+	default:
+		return l.isRead(first)
+	}
+}
+
+// DeclaredCursors returns the names of the cursors that query declares.
+func DeclaredCursors(query string) (names []string) {
+	l := lexer{text: query}
+	for first := range l.statements() {
+		if first.is("DECLARE") {
+			names = append(names, l.next().folded())
+		}
+	}
+	return names
+}
+
 func settingChanges(query string, args []any) (changes []settingChange) {
 	l := lexer{text: query}
 	for first := range l.statements() {

@@ -77,3 +77,33 @@ func TestLocalSettings(t *testing.T) {
 		}
 	}
 }
+
+func TestLeavesData(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		syntax Syntax
+		query  string
+		want   bool
+	}{
+		{Standard, "SET LOCAL app.tenant = 'a'; SELECT 1; RESET ALL", true},
+		{Standard, "DECLARE c CURSOR FOR SELECT 1; FETCH c; MOVE c; CLOSE c", true},
+		{Standard, "PRAGMA table_info(t)", true},
+		{Standard, "PRAGMA user_version = 2", false},
+		{Standard, "DECLARE c CURSOR FOR SELECT * FROM t FOR UPDATE", false},
+		{Standard, "SET a = 1; DELETE FROM t", false},
+		{Standard, "SELECT 1 INTO t", false},
+		{Standard, "DO $$ BEGIN END $$", false},
+		{MySQL, "SET @a = (SELECT 1)", true},
+		{MySQL, "SELECT 1 INTO @a", true},
+		{MySQL, "SET STATEMENT max_statement_time = 1 FOR SELECT 1", true},
+		{MySQL, "SET STATEMENT max_statement_time = 1 FOR DELETE FROM t", false},
+		{MySQL, "SELECT a INTO @a FROM t FOR UPDATE", false},
+		{MySQL, "SELECT 1 INTO OUTFILE 'f'", false},
+		{MySQL, "SET GLOBAL read_only = 1", false},
+		{MySQL, "RESET MASTER", false},
+	} {
+		if got := test.syntax.LeavesData(test.query); got != test.want {
+			t.Errorf("%s: got %t, want %t", test.query, got, test.want)
+		}
+	}
+}

@@ -212,11 +212,16 @@ func (l *lexer) isRead(first token) bool {
 	default:
 		return false
 	}
+	return l.hasNoLockOr(writeKeywords...)
+}
+
+// hasNoLockOr reports whether the rest of the statement has neither a locking clause nor one of keywords.
+func (l *lexer) hasNoLockOr(keywords ...string) bool {
 	var previous token
 	for t := l.next(); !t.endsStatement(); t = l.next() {
 		// The library's own lookups have their locking clauses in versioned comments, and need no savepoint.
 		locksRows := startsLockingClause(previous, t) && !l.inVersionedComment
-		if locksRows || t.is(writeKeywords...) {
+		if locksRows || t.is(keywords...) {
 			return false
 		}
 		previous = t

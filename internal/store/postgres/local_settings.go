@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
+	"slices"
 	"strings"
 
 	"gorm.io/gorm"
@@ -28,6 +29,9 @@ const restoreDurability = `(SELECT level FROM pg_catalog.unnest(ARRAY['remote_ap
 
 // RestoreSettings implements store.LocalSettings.
 func (Dialect) RestoreSettings(ctx context.Context, tx gorm.ConnPool, settings []store.Setting) error {
+	if len(settings) == 0 {
+		return nil
+	}
 	var calls []string
 	var args []any
 	for _, setting := range settings {
@@ -39,6 +43,21 @@ func (Dialect) RestoreSettings(ctx context.Context, tx gorm.ConnPool, settings [
 		args = append(args, setting.Name, setting.Value)
 	}
 	_, err := tx.ExecContext(ctx, "SELECT "+strings.Join(calls, ", "), args...)
+	return err
+}
+
+// CloseCursors implements store.LocalSettings.
+func (d Dialect) CloseCursors(ctx context.Context, tx gorm.ConnPool, names []string) error {
+	if len(names) == 0 {
+		return nil
+	}
+	var open []string
+	_, err := store.ScanRows(ctx, tx, store.AppendTo(&open), "SELECT name FROM pg_catalog.pg_cursors WHERE NOT is_holdable")
+	for _, name := range open {
+		if err == nil && slices.Contains(names, name) {
+			_, err = tx.ExecContext(ctx, "CLOSE "+d.QuoteIdent(name))
+		}
+	}
 	return err
 }
 
