@@ -69,7 +69,7 @@ func (in *Inbox) addUnordered(ctx context.Context, message Message, earlierID st
 	}
 
 	lastError := storableText(fmt.Errorf("%s%w", store.NoOrderingKeyPrefix, cause))
-	return txscope.Write(db, in.insert, []any{row.Source, row.EventID, row.BodyHash[:]}, func(_ gorm.ConnPool, inTransaction bool) error {
+	return txscope.Write(db, in.insert, func(_ gorm.ConnPool, inTransaction bool) error {
 		if inTransaction {
 			return store.Unsupported("an inbox's endpoint in a transaction, which status 500 rolls back; remove the middleware that begins it")
 		}

@@ -114,14 +114,12 @@ func Registered(db *gorm.DB) bool { return db.Callback().Raw().Get(callbackRoute
 // Write routes one of the library's own writes as if the application had sent it with db.Exec. Unlike db.Exec, it shows
 // nothing to other plugins or the logger. db must have a Router.
 //
-// statement stands in for the SQL: it must name the table, and its arguments must identify the write, so that a retry is
-// recognized. Unless the write is rejected, send is called with the connection to use, and with whether that is in a
-// transaction.
-func Write(db *gorm.DB, statement string, args []any, send func(conn gorm.ConnPool, inTransaction bool) error) error {
+// statement stands in for the SQL, and must name the table. Unless the write is rejected, send is called with the connection to
+// use, and with whether that is in a transaction.
+func Write(db *gorm.DB, statement string, send func(conn gorm.ConnPool, inTransaction bool) error) error {
 	db = WithOwnConn(db.Statement.Context, db).Session(&gorm.Session{NewDB: true, Initialized: true})
 	db.Statement.ConnPool = gormconn.ConnOf(db)
 	db.Statement.SQL.WriteString(statement)
-	db.Statement.Vars = args
 
 	beforeAll(opRaw)(db)
 	defer afterAll(opRaw)(db)

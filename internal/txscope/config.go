@@ -35,8 +35,6 @@ type Config struct {
 	Queue Queue
 	// GuardsIsolation reports that the application has not chosen a level for the call's own transaction. See isolation.go.
 	GuardsIsolation bool
-	// MultipleEvents means that no statement counts as the retry of an earlier one, since it may be for another event.
-	MultipleEvents bool
 	// CallerErr returns the error of the caller's context. It is nil unless the handler's context outlives that context.
 	CallerErr func() error
 	// UntracedCtx is the caller's context as it was before Config.Trace added to it, or nil without that hook. Contexts

@@ -4,26 +4,24 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"slices"
 
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
 // A write that fails because its own context has ended is a transient failure too: a redelivery gets a new context.
-// database/sql rejects such a write before it has SQL or reaches the transaction, so its call site identifies it.
+// database/sql rejects such a write before it reaches the transaction, so GORM's callbacks must report it.
 //
 // A read that exceeds its own deadline counts like one that the server has timed out. The handler may commit without its
 // result, but must not conclude that the event is not worth a retry.
 
 // WriteExpired implements sharedtx.Supervisor. A cancellation counts only if the caller's context has ended too.
 // Otherwise the handler cancelled the write itself, and would do so in every delivery.
-func (s *Scope) WriteExpired(err error, callers []uintptr) {
+func (s *Scope) WriteExpired(err error) {
 	if s.CallerEnded() || errors.Is(err, context.DeadlineExceeded) {
-		s.findings.failed.add(failedStatement{site: gormconn.CallLine(callers), err: err})
+		s.findings.failed.add(failedStatement{err: err})
 	}
 }
 
@@ -57,10 +55,10 @@ func recordExpiredStatement(db *gorm.DB, op operation) {
 	preventsCommit := !isRead(db, op) || beginsTransaction || cancelledByCaller
 	switch {
 	case db.Error != nil && preventsCommit:
-		s.WriteExpired(ctx.Err(), gormconn.Callers())
+		s.WriteExpired(ctx.Err())
 		s.recordFailedWrite(sharedtx.Statement{Query: db.Statement.SQL.String()}, ctx.Err())
 	case exceededDeadline(ctx):
-		s.recordTimedOutRead(sharedtx.Statement{Query: db.Statement.SQL.String(), Args: db.Statement.Vars})
+		s.DeadlineExceeded()
 	}
 }
 
@@ -76,20 +74,10 @@ func RecordFailedCall(db *gorm.DB) {
 	}
 }
 
-// DeadlineExceeded implements sharedtx.Supervisor.
-func (s *Scope) DeadlineExceeded() { s.recordTimedOutRead(sharedtx.Statement{}) }
-
-// recordTimedOutRead records a read that exceeded its deadline, with this handler and the enclosing ones. Without its SQL, no
-// later statement counts as its retry.
-func (s *Scope) recordTimedOutRead(statement sharedtx.Statement) {
+// DeadlineExceeded implements sharedtx.Supervisor. It records a timed-out read with this handler and the enclosing ones.
+func (s *Scope) DeadlineExceeded() {
 	for scope := s; scope != nil; scope = scope.Outer() {
-		scope.findings.failed.add(failedStatement{
-			query:    statement.Query,
-			identity: identityOf(statement.Query, statement.Args, scope.started),
-			err:      context.DeadlineExceeded,
-
-			interruptedRead: true,
-		})
+		scope.findings.failed.add(failedStatement{err: context.DeadlineExceeded, interruptedRead: true})
 	}
 }
 
@@ -121,54 +109,4 @@ func recordUnsentStatement(db *gorm.DB) {
 	if subtx, _ := findSubtx(db); subtx != nil {
 		subtx.Transaction().RecordMissedStatement()
 	}
-}
-
-// recordBegin is called after the handler has begun a transaction. If an earlier one expired at the same line, this may
-// be its retry. tx is nil for a savepoint on the handler's own handle.
-func (s *Scope) recordBegin(tx *sql.Tx) {
-	if !s.hasExpiredWrites() {
-		return
-	}
-	site := gormconn.CallLine(gormconn.Callers())
-	subtx := sharedtx.SubtxOf(tx)
-	s.findings.failed.update(func(failed *failedStatement) {
-		if failed.site == site {
-			failed.restarted = true
-			failed.retryTx = subtx
-		}
-	})
-}
-
-// forgetExpiredWrites is called after a statement has succeeded. If the statement is a write, it counts as the retry of
-// the following failures, which then no longer prevent the commit:
-//
-//   - a write that expired at the same line of the application's code;
-//   - an expired transaction, if the handler has since begun another at the same line, and the write runs inside the
-//     new one.
-func (s *Scope) forgetExpiredWrites(statement sharedtx.Statement) {
-	if !s.hasExpiredWrites() {
-		return
-	}
-	syntax := s.Store.Syntax()
-	if syntax.IsSavepoint(statement.Query) {
-		s.recordBegin(nil)
-		return
-	}
-	if syntax.IsRead(statement.Query) {
-		return
-	}
-	lines := gormconn.CallLines(gormconn.Callers())
-	s.findings.failed.remove(func(failed failedStatement) bool {
-		depth := slices.Index(lines, failed.site)
-		atSameLine := depth == 0
-		inRetriedFunction := failed.restarted && depth > 0
-		inRetriedTx := failed.retryTx != nil && statement.Subtx.Within(failed.retryTx)
-		return atSameLine || inRetriedFunction || inRetriedTx
-	})
-}
-
-// hasExpiredWrites reports whether there are expired writes that a retry could replace.
-func (s *Scope) hasExpiredWrites() bool {
-	hasSite := func(failed failedStatement) bool { return failed.site != "" }
-	return !s.MultipleEvents && s.findings.failed.find(hasSite) != nil
 }

@@ -1,7 +1,9 @@
 package txscope
 
 import (
-	"reflect"
+	"database/sql"
+	"database/sql/driver"
+	"fmt"
 	"slices"
 	"sync"
 
@@ -11,24 +13,16 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
-// failedStatements lists the statements of a handler that failed transiently and have not succeeded since.
-// If the delivery committed, every redelivery would be a replay, and those statements would never run.
+// failedStatements lists the statements of a handler that failed transiently. If the delivery committed, every redelivery
+// would be a replay, and those statements would never run.
+//
+// A later success removes no entry, because nothing distinguishes a retry from a similar statement with another purpose.
 type failedStatements struct {
 	mu   sync.Mutex
 	list []failedStatement
 }
 
 type failedStatement struct {
-	query string
-	// identity holds the arguments that a retry must repeat.
-	identity []any
-	// site replaces query and identity for a write whose context had ended: see expired.go.
-	site string
-	// restarted reports that a transaction has begun at site since the failure.
-	restarted bool
-	// retryTx is that transaction, if it is known.
-	retryTx *sharedtx.Subtx
-
 	err error
 	// bytes is the approximate size of the statement and its arguments.
 	bytes int
@@ -57,37 +51,15 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 	}
 	for scope := first; scope != nil; scope = scope.Outer() {
 		scope.findings.failed.add(failedStatement{
-			query:    statement.Query,
-			identity: identityOf(statement.Query, statement.Args, scope.started),
-			err:      errtree.Unhide(err),
-			bytes:    sizeOf(statement),
-			probe:    lockTimeout && sqltext.IsLockProbe(statement.Query),
-
+			err:             errtree.Unhide(err),
+			bytes:           sizeOf(statement),
+			probe:           lockTimeout && sqltext.IsLockProbe(statement.Query),
 			interruptedRead: interruptedRead,
 		})
 	}
 }
 
-// recordSuccess forgets the failures that a successful statement has retried.
-//
-// A retry has the same SQL and the same identity. An INSERT with a new random ID is therefore not recognized, nor is an
-// UPDATE with a new version number in its WHERE clause, and the delivery rolls back.
-// docs/reference/transactions.md#ignored-errors has the cases in which a match is wrong.
-func (s *Scope) recordSuccess(statement sharedtx.Statement) {
-	s.forgetExpiredWrites(statement)
-	sameQuery := func(failed failedStatement) bool { return failed.query == statement.Query }
-	for scope := s; scope != nil; scope = scope.Outer() {
-		if scope.MultipleEvents || scope.findings.failed.find(sameQuery) == nil {
-			continue
-		}
-		retried := identityOf(statement.Query, statement.Args, scope.started)
-		scope.findings.failed.remove(func(failed failedStatement) bool {
-			return sameQuery(failed) && reflect.DeepEqual(failed.identity, retried)
-		})
-	}
-}
-
-// TransientError returns the transient error of a statement that the handler has not retried successfully, or nil.
+// TransientError returns the latest transient error of the handler's statements, or nil.
 func (s *Scope) TransientError() error {
 	if err := s.Subtx.Transaction().LockCycleError(); err != nil {
 		return err
@@ -99,8 +71,17 @@ func (s *Scope) TransientError() error {
 func sizeOf(statement sharedtx.Statement) int {
 	size := len(statement.Query)
 	for _, arg := range statement.Args {
-		if text, isText := valueOf(arg).(string); isText {
-			size += len(text)
+		if named, isNamed := arg.(sql.NamedArg); isNamed {
+			arg = named.Value
+		}
+		value, _ := driver.DefaultParameterConverter.ConvertValue(arg)
+		switch value := value.(type) {
+		case string:
+			size += len(value)
+		case []byte:
+			size += len(value)
+		case nil: // The argument is NULL, or only the driver knows its type.
+			size += len(fmt.Sprint(arg))
 		}
 	}
 	return size
@@ -122,20 +103,6 @@ func (f *failedStatements) add(failed failedStatement) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.list = append(f.list, failed)
-}
-
-func (f *failedStatements) update(change func(*failedStatement)) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for i := range f.list {
-		change(&f.list[i])
-	}
-}
-
-func (f *failedStatements) remove(matches func(failedStatement) bool) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.list = slices.DeleteFunc(f.list, matches)
 }
 
 // find returns the error of the latest matching statement, or nil.

@@ -4,11 +4,8 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"reflect"
-	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"gorm.io/gorm"
 
@@ -16,18 +13,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
-// watch has the failed statements of one call of Watch that have not been retried successfully.
+// watch has the failed statements of one call of Watch.
 type watch struct {
-	started time.Time
-
 	mu       sync.Mutex
 	failures []watchedStatement
 }
 
 type watchedStatement struct {
-	query    string
-	identity []any
-	err      error
+	query string
+	err   error
 	// rows is set instead of err if the application reads the result itself, so that the statement may still fail.
 	rows *sql.Rows
 }
@@ -38,9 +32,9 @@ type watchKey struct{}
 var runningWatches atomic.Int32
 
 // Watch calls a function that runs outside a handler's transaction, and returns its error. It overrules a final error if ctx has
-// ended, or if a GORM statement with fn's context has failed temporarily, and fn has not retried it successfully.
+// ended, or if a GORM statement with fn's context has failed temporarily.
 func Watch(ctx context.Context, fn func(context.Context) error) error {
-	w := &watch{started: time.Now()}
+	w := new(watch)
 	runningWatches.Add(1)
 	defer runningWatches.Add(-1)
 	err := fn(context.WithValue(ctx, watchKey{}, w))
@@ -66,19 +60,18 @@ func recordWatchedStatement(db *gorm.DB) {
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			err = ctx.Err()
 		}
-		w.add(watchedStatement{query: query, err: err}, db.Statement.Vars)
+		w.add(watchedStatement{query: query, err: err})
 		return
 	}
-	w.forgetRetried(query, db.Statement.Vars)
 	if rows, isRows := db.Statement.Dest.(*sql.Rows); isRows {
-		w.add(watchedStatement{query: query, rows: rows}, db.Statement.Vars)
+		w.add(watchedStatement{query: query, rows: rows})
 	}
 }
 
 // recordWatchedCall must be called if a call of the library with ctx has failed.
 func recordWatchedCall(ctx context.Context) {
 	if w := watchOf(ctx); w != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		w.add(watchedStatement{err: ctx.Err()}, nil)
+		w.add(watchedStatement{err: ctx.Err()})
 	}
 }
 
@@ -91,19 +84,10 @@ func watchOf(ctx context.Context) *watch {
 	return w
 }
 
-func (w *watch) add(failed watchedStatement, args []any) {
-	failed.identity = identityOf(failed.query, args, w.started)
+func (w *watch) add(failed watchedStatement) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.failures = append(w.failures, failed)
-}
-
-func (w *watch) forgetRetried(query string, args []any) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.failures = slices.DeleteFunc(w.failures, func(failed watchedStatement) bool {
-		return query != "" && failed.query == query && reflect.DeepEqual(failed.identity, identityOf(query, args, w.started))
-	})
 }
 
 func (w *watch) temporaryError() error {

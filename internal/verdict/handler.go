@@ -36,9 +36,9 @@ type Evidence struct {
 	OwnRejection error
 	Rejection    error
 
-	// Unretried is the error of a statement that has failed transiently, and has not succeeded since. Temporary also covers a
+	// Transient is the error of a statement that has failed transiently, or of a write that has timed out. Temporary also covers a
 	// read that has timed out, which a handler may do without, and a cycle of locks.
-	Unretried error
+	Transient error
 	Temporary error
 
 	// LostStatementBytes is the size of the largest statement during which the connection was lost.
@@ -84,8 +84,9 @@ func (e Evidence) CheckIgnoredErrors() error {
 	if e.OwnRejection != nil {
 		return fmt.Errorf("idempotency: the handler ignored a rejected statement and was rolled back: %w", e.OwnRejection)
 	}
-	if e.Unretried != nil {
-		return fmt.Errorf("idempotency: the handler ignored a transient database error and was rolled back; retry the delivery: %w", e.Unretried)
+	if e.Transient != nil {
+		return fmt.Errorf("idempotency: the handler ignored a transient database error, or retried its statement, and was rolled back; "+
+			"retry the whole delivery, not the statement: %w", e.Transient)
 	}
 	return nil
 }
@@ -133,12 +134,12 @@ func (e Evidence) conflictBehind(err error) error {
 	if errors.Is(err, store.ErrStopped) {
 		return errtree.Unhide(err)
 	}
-	if !IsTransientOnServer(e.Database, e.Unretried) {
+	if !IsTransientOnServer(e.Database, e.Transient) {
 		return nil
 	}
 	isQuoted := strings.Contains(fmt.Sprint(err), store.ErrStopped.Error()) // The handler has formatted it with %v.
 	if isQuoted || e.Database.IsTxAborted(err) {
-		return e.Unretried
+		return e.Transient
 	}
 	return nil
 }

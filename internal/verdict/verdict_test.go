@@ -53,7 +53,7 @@ func TestResultOfAHandler(t *testing.T) {
 		"no isolation level":      {evidence: verdict.Evidence{IsolationRefusal: verdict.ErrInvalidConfig}, want: verdict.ErrInvalidConfig, decision: verdict.Pause},
 		"ignored rejection":       {evidence: verdict.Evidence{OwnRejection: verdict.ErrRefused}, want: verdict.ErrRefused, decision: verdict.Retry},
 		"inner rejection":         {evidence: verdict.Evidence{Rejection: verdict.ErrRefused}, decision: verdict.Ack},
-		"ignored failure":         {evidence: verdict.Evidence{Unretried: timedOut}, want: timedOut, decision: verdict.Retry},
+		"ignored failure":         {evidence: verdict.Evidence{Transient: timedOut}, want: timedOut, decision: verdict.Retry},
 		"200 after a slow read":   {evidence: verdict.Evidence{Temporary: timedOut}, status: 200, decision: verdict.Ack},
 		"404 after a slow read":   {evidence: verdict.Evidence{Temporary: timedOut}, status: 404, want: timedOut, decision: verdict.Retry},
 		"200 after a lost write":  {evidence: verdict.Evidence{FailedWrite: "a"}, status: 200, want: store.ErrIgnoredFailure, decision: verdict.Retry},

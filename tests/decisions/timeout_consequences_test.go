@@ -88,7 +88,7 @@ func TestFinalErrorAfterATimeoutOutsideTheTransactionIsRetried(t *testing.T) {
 		"not found":          {fail: func(ctx context.Context, db *gorm.DB) error { return findOrder(db.WithContext(ctx)) }},
 		"successful retry": {fail: func(ctx context.Context, db *gorm.DB) error {
 			return errors.Join(afterDeadline(ctx, db, findOrder), findOrder(db.WithContext(ctx)))
-		}},
+		}, wantRetried: true},
 	}
 	testdb.Each(t, func(t *testing.T) {
 		db := fixture.OpenDB(t, fixture.DBOptions{DSN: testdb.Of(t).InboxDSN(t)})

@@ -112,7 +112,7 @@ func TestEachEscapedWriteIsLogged(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-func TestOnlyTheSameLineRetriesAnExpiredWrite(t *testing.T) {
+func TestIgnoredExpiredWriteFailsTheDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := openDB(t, idempotency.Config{})
@@ -128,31 +128,6 @@ func TestOnlyTheSameLineRetriesAnExpiredWrite(t *testing.T) {
 			t.Fatalf("got error %v, want the expired write's", err)
 		}
 		assertNotes(t, db, 0)
-
-		requireNoError(t, deliver(db, func(*gorm.DB) (err error) {
-			for _, ctx := range []context.Context{expired, t.Context()} {
-				err = q.Note.WithContext(ctx).Create(&model.Note{})
-			}
-			return err
-		}))
-		assertNotes(t, db, 1)
-	})
-}
-
-// A store's function is one line to the plugin, whether or not it was generated.
-func TestAnotherGeneratorsStoreCanBeRetriedFromASecondLine(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		expired, cancel := context.WithDeadline(t.Context(), time.Time{})
-		defer cancel()
-		for _, add := range []func(context.Context, *gorm.DB) error{otherstore.AddWithGORM, otherstore.AddWithGen} {
-			db := openDB(t, idempotency.Config{})
-			requireNoError(t, deliver(db, func(*gorm.DB) error {
-				_ = add(expired, db)
-				return add(t.Context(), db)
-			}))
-			assertNotes(t, db, 1)
-		}
 	})
 }
 

@@ -239,17 +239,15 @@ func TestWriteThroughATransactionsHandleDoesNotWait(t *testing.T) {
 			inner := <-locked
 			ctx, cancel := context.WithTimeout(tx.Statement.Context, 50*time.Millisecond)
 			defer cancel()
-			update := func(ctx context.Context) error {
-				return db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error
-			}
-			if err := update(ctx); !errors.Is(err, context.DeadlineExceeded) {
+			if err := db.WithContext(ctx).Exec("UPDATE stock SET taken = true WHERE id = 2").Error; !errors.Is(err, context.DeadlineExceeded) {
 				t.Errorf("write outside the open transaction: got %v, want DeadlineExceeded", err)
 			}
 			err := fixture.WriteOrder(inner)
 			close(mayEnd)
-			return errors.Join(err, <-all, update(tx.Statement.Context)) // Without a retry, the expired write fails the delivery.
+			fixture.AssertNoError(t, errors.Join(err, <-all))
+			fixture.AssertOrderCount(t, tx, "e", 1)
+			return nil
 		})
-		fixture.RequireNoError(t, err)
-		fixture.AssertOrderCount(t, db, "e", 1)
+		fixture.RequireError(t, err, context.DeadlineExceeded) // The expired write fails the delivery.
 	}, testdb.GoroutineFallback)
 }

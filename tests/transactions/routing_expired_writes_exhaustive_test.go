@@ -49,19 +49,19 @@ func TestInterruptedWriteMatchesItsReportedOutcome(t *testing.T) {
 	})
 }
 
-func TestRetryOfAnExpiredNestedTransactionCommits(t *testing.T) {
+func TestExpiredNestedTransactionFailsTheDeliveryDespiteARetry(t *testing.T) {
 	t.Parallel()
 	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
 		db := fixture.OpenDB(t, fixture.DBOptions{})
-		fixture.RequireNoError(t, enter(db, "e", func(tx *gorm.DB) (err error) {
+		fixture.RequireFailure(t, enter(db, "e", func(tx *gorm.DB) (err error) {
 			for _, timeout := range []time.Duration{0, fixture.LongTimeout} {
 				ctx, cancel := context.WithTimeout(tx.Statement.Context, timeout)
 				err = tx.WithContext(ctx).Transaction(fixture.WriteOrder)
 				cancel()
 			}
 			return err
-		}))
-		fixture.AssertOrderCount(t, db, "e", 1)
+		}), context.DeadlineExceeded)
+		fixture.AssertOrderCount(t, db, "e", 0)
 	})
 }
 

@@ -64,26 +64,23 @@ func (c manualDeadline) Err() error {
 	}
 }
 
-func TestExpiredWriteCommitsOnlyAfterRetry(t *testing.T) {
+// The later write may be a retry, or another write from the same line.
+func TestExpiredWriteFailsTheDeliveryDespiteALaterWrite(t *testing.T) {
 	t.Parallel()
 	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
 		db := fixture.OpenDB(t, fixture.DBOptions{})
 		for name, expiringWrite := range expiringWrites {
-			failToWrite := func(tx *gorm.DB) error {
+			write := func(tx *gorm.DB) error { return expiringWrite(db.WithContext(tx.Statement.Context), func() {}) }
+			err := enter(db, name, func(tx *gorm.DB) error {
 				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
 				if expiringWrite(db.WithContext(ctx), func() { close(ctx.done) }) == nil {
 					t.Errorf("%s: the expired write succeeded, want an error", name)
 				}
-				return nil
-			}
-			fixture.RequireFailure(t, enter(db, name, func(tx *gorm.DB) error {
-				_ = failToWrite(tx)
-				return db.Create(&fixture.Order{Event: "a different write"}).Error
-			}), context.DeadlineExceeded)
-			fixture.RequireNoError(t, enter(db, name, func(tx *gorm.DB) error {
-				_ = failToWrite(tx)
-				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
-			}))
+				return write(tx)
+			})
+			fixture.RequireFailure(t, err, context.DeadlineExceeded)
+			fixture.AssertDecision(t, err, idempotency.Retry)
+			fixture.RequireNoError(t, enter(db, name, write))
 		}
 		fixture.AssertOrderCount(t, db, "e", int64(len(expiringWrites)))
 	}, testdb.GoroutineFallback)
@@ -122,51 +119,18 @@ func TestExpiredNestedTransactionRollsBack(t *testing.T) {
 	})
 }
 
-func TestReadIsNotTheRetryOfAnExpiredTransaction(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := fixture.OpenDB(t, fixture.DBOptions{})
-		withTx := func(ctx context.Context, fn func(*gorm.DB) error) error { return db.WithContext(ctx).Transaction(fn) }
-		fixture.RequireError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
-			expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
-			defer cancel()
-			_ = withTx(expired, fixture.WriteOrder)
-			return withTx(tx.Statement.Context, func(tx *gorm.DB) error { return tx.Find(&[]fixture.Order{}).Error })
-		}), context.DeadlineExceeded)
-	})
-}
-
-func TestEnclosingTransactionIsNotTheRetryOfAnExpiredOne(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := fixture.OpenDB(t, fixture.DBOptions{})
-		withTx := func(ctx context.Context, fn func(*gorm.DB) error) error { return db.WithContext(ctx).Transaction(fn) }
-		fixture.RequireError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
-			return withTx(tx.Statement.Context, func(tx *gorm.DB) error {
-				expired, cancel := context.WithDeadline(tx.Statement.Context, time.Now())
-				defer cancel()
-				_ = withTx(expired, fixture.WriteOrder)
-				return fixture.InsertOrder(tx, "a different write")
-			})
-		}), context.DeadlineExceeded)
-	})
-}
-
-// The expired write is seen from a callback, and its retry from beneath the plugin.
-func TestRetryOfAnExpiredWriteCommitsWithAWrappedPool(t *testing.T) {
+func TestExpiredWriteFailsTheDeliveryWithAWrappedPool(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := fixture.OpenDB(t, fixture.DBOptions{})
 		fixture.RequireNoError(t, db.Use(&wrappingPlugin{}))
 		for name, expiringWrite := range expiringWrites {
-			fixture.RequireNoError(t, fixture.ViaDo(db, name, func(tx *gorm.DB) error {
+			fixture.AssertError(t, fixture.ViaDo(db, name, func(tx *gorm.DB) error {
 				ctx := manualDeadline{Context: tx.Statement.Context, done: make(chan struct{})}
-				if expiringWrite(db.WithContext(ctx), func() { close(ctx.done) }) == nil {
-					t.Errorf("%s: the expired write succeeded, want an error", name)
-				}
+				_ = expiringWrite(db.WithContext(ctx), func() { close(ctx.done) })
 				return expiringWrite(db.WithContext(tx.Statement.Context), func() {})
-			}))
+			}), context.DeadlineExceeded)
 		}
-		fixture.AssertOrderCount(t, db, "e", int64(len(expiringWrites)))
+		fixture.AssertOrderCount(t, db, "e", 0)
 	})
 }

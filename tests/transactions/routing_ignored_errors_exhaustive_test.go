@@ -57,7 +57,7 @@ func TestReadThenWriteStaysWithinSubtransactionLimit(t *testing.T) {
 	}, testdb.PostgreSQL, testdb.GoroutineFallback)
 }
 
-func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
+func TestLockTimeoutFailsTheDeliveryDespiteARetry(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for name, credit := range recoverableCredits {
@@ -71,13 +71,17 @@ func TestLockTimeoutCommitsOnlyAfterRetry(t *testing.T) {
 				if !idempotency.Transient(err) {
 					t.Fatalf("without a retry: got %v, want a transient error", err)
 				}
-				fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+				err = fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
 					if credit(db, tx) == nil {
 						t.Error("the first attempt succeeded, want a lock timeout")
 					}
 					commit()
 					return credit(db, tx)
-				}))
+				})
+				if !idempotency.Transient(err) {
+					t.Fatalf("with a retry: got %v, want a transient error", err)
+				}
+				fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error { return credit(db, tx) }))
 				fixture.AssertBalance(t, db, 1, 101)
 			})
 		}

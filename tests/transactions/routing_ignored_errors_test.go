@@ -26,7 +26,7 @@ func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
 		db, commit := openWithLockTimeout(t)
 		handler := func(tx *gorm.DB) error {
 			_ = fixture.CreditWallet(fixture.GlobalHandle(db, tx), 1)
-			return fixture.CreditWallet(fixture.GlobalHandle(db, tx), 2) // The same SQL for another row is not a retry.
+			return fixture.CreditWallet(fixture.GlobalHandle(db, tx), 2)
 		}
 		if err := enter(db, "e", handler); !idempotency.Transient(err) {
 			fixture.RequireError(t, err, fixture.ErrNotAcknowledged)
@@ -38,23 +38,43 @@ func TestIgnoredLockTimeoutRollsBack(t *testing.T) {
 	}, testdb.RowLocks)
 }
 
-func TestDifferentIncrementIsNotARetry(t *testing.T) {
+func TestTimedOutUpdateFailsTheDeliveryDespiteALaterUpdateOfItsColumns(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
+	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
 		db, commit := openWithLockTimeout(t)
-		err := fixture.ViaDo(db, "e", func(*gorm.DB) error {
-			const add = "UPDATE wallets SET balance = balance + ? WHERE id = 1"
-			amount := 5
-			db.Exec(add, &amount)
+		err := enter(db, "e", func(tx *gorm.DB) error {
+			store := fixture.GlobalHandle(db, tx)
+			_ = store.Model(&fixture.Wallet{ID: 1}).Update("balance", 5)
 			commit()
-			amount = 7
-			return db.Exec(add, &amount).Error
+			return store.Model(&fixture.Wallet{ID: 1}).Update("balance", 7).Error
 		})
 		if !idempotency.Transient(err) {
-			t.Errorf("got %v, want a transient error", err)
+			fixture.RequireError(t, err, fixture.ErrNotAcknowledged)
 		}
 		fixture.AssertBalance(t, db, 1, 100)
-	}, testdb.RowLocks, testdb.GoroutineFallback)
+		fixture.AssertNoKey(t, db, "s", "e")
+	}, testdb.RowLocks)
+}
+
+// A loop that polls for a row lock may fail at first in every delivery.
+func TestLockProbeThatIsRepeatedUntilItSucceedsCommits(t *testing.T) {
+	t.Parallel()
+	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
+		db, commit := fixture.OpenLockedWallet(t, fixture.DBOptions{})
+		fixture.RequireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+			store := fixture.GlobalHandle(db, tx)
+			probe := func() error {
+				return store.Clauses(clause.Locking{Strength: "UPDATE", Options: "NOWAIT"}).Take(&fixture.Wallet{}, 1).Error
+			}
+			if probe() == nil {
+				t.Error("the first probe succeeded, want an error")
+			}
+			commit()
+			fixture.AssertNoError(t, probe())
+			return fixture.AddToWallet(store, 1)
+		}))
+		fixture.AssertBalance(t, db, 1, 101)
+	}, testdb.RowLocks)
 }
 
 func TestFailedLockProbeCommits(t *testing.T) {

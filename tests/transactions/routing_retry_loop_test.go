@@ -70,47 +70,28 @@ func deadlockOnce(t *testing.T, db *gorm.DB) func(*gorm.DB) error {
 	}
 }
 
-// retryLoop is the body of a loop inside a handler.
-type retryLoop struct {
-	attempt func(tx, store *gorm.DB, transfer func(*gorm.DB) error) error
-
-	// hasSavepoint lets the retry succeed on PostgreSQL. On MySQL, a deadlock ends the whole transaction.
-	hasSavepoint bool
+// retryLoops are the bodies of loops inside a handler.
+var retryLoops = map[string]func(tx, store *gorm.DB, transfer func(*gorm.DB) error) error{
+	"store's transaction": func(_, store *gorm.DB, transfer func(*gorm.DB) error) error { return store.Transaction(transfer) },
+	"nested transaction":  func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return tx.Transaction(transfer) },
+	"nested call":         func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return fixture.ViaDo(tx, "inner", transfer) },
+	"statements":          func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return transfer(tx) },
 }
 
-var retryLoops = map[string]retryLoop{
-	"store's transaction": {
-		attempt:      func(_, store *gorm.DB, transfer func(*gorm.DB) error) error { return store.Transaction(transfer) },
-		hasSavepoint: true,
-	},
-	"nested transaction": {
-		attempt:      func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return tx.Transaction(transfer) },
-		hasSavepoint: true,
-	},
-	"nested call": {
-		attempt:      func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return fixture.ViaDo(tx, "inner", transfer) },
-		hasSavepoint: true,
-	},
-	"statements": {attempt: func(tx, _ *gorm.DB, transfer func(*gorm.DB) error) error { return transfer(tx) }},
-}
-
+// On PostgreSQL, a savepoint lets the loop's second attempt succeed. The delivery fails nevertheless, and its retry commits.
 func TestRetryLoopInsideAHandlerEnds(t *testing.T) {
 	t.Parallel()
 	fixture.EachOf(t, []string{"Do", "joined", "nested"}, func(t *testing.T, enter fixture.EntryPoint) {
 		db := fixture.OpenWallets(t, fixture.DBOptions{})
-		for name, loop := range retryLoops {
+		for name, attempt := range retryLoops {
 			t.Run(name, func(t *testing.T) {
 				fixture.MustExec(t, db, "UPDATE wallets SET balance = 0")
 				transfer := deadlockOnce(t, db)
 				handler := func(tx *gorm.DB) error {
-					return retryDeadlocks(t, func() error { return loop.attempt(tx, fixture.GlobalHandle(db, tx), transfer) })
+					return retryDeadlocks(t, func() error { return attempt(tx, fixture.GlobalHandle(db, tx), transfer) })
 				}
-				err := enter(db, name, handler)
-				if canRecover := loop.hasSavepoint && testdb.Of(t).Has(testdb.PostgreSQL); !canRecover {
-					assertDeadlock(t, err)
-					err = enter(db, name, handler)
-				}
-				fixture.RequireNoError(t, err)
+				assertDeadlock(t, enter(db, name, handler))
+				fixture.RequireNoError(t, enter(db, name, handler))
 				fixture.AssertBalance(t, db, 1, 1)
 				fixture.AssertBalance(t, db, 2, 1)
 			})

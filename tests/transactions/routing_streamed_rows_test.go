@@ -251,7 +251,7 @@ func TestCancelledRowsOfASQLiteReadCommit(t *testing.T) {
 	}, testdb.SQLite)
 }
 
-func TestLockTimeoutInStreamedRowsCommitsOnlyAfterRetry(t *testing.T) {
+func TestLockTimeoutInStreamedRowsFailsTheDelivery(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		for _, name := range []string{"all rows", "statements in the loop"} {
@@ -267,38 +267,13 @@ func TestLockTimeoutInStreamedRowsCommitsOnlyAfterRetry(t *testing.T) {
 					return nil
 				})
 				if !idempotency.Transient(err) {
-					t.Fatalf("without a retry: got %v, want a transient error", err)
+					t.Fatalf("got %v, want a transient error", err)
 				}
-				fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(*gorm.DB) error {
-					if lockAll() == nil {
-						t.Error("the first attempt succeeded, want a lock timeout")
-					}
-					commit()
-					return lockAll()
-				}))
+				commit()
+				fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(*gorm.DB) error { return lockAll() }))
 			})
 		}
 	}, testdb.RowLocks, testdb.GoroutineFallback)
-}
-
-// A write is identified by the line that sent it, although its rows end at another line.
-func TestStreamedWriteRetriesAnExpiredOne(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := fixture.OpenDB(t, fixture.DBOptions{})
-		fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
-			expired, cancel := context.WithTimeout(tx.Statement.Context, 0)
-			defer cancel()
-			for _, ctx := range []context.Context{expired, tx.Statement.Context} {
-				rows, err := db.WithContext(ctx).Raw("INSERT INTO orders (event) VALUES ('e') RETURNING id").Rows()
-				if err == nil {
-					return rowReaders["all rows"](db, rows)
-				}
-			}
-			return errors.New("the retry failed")
-		}))
-		fixture.AssertOrderCount(t, db, "e", 1)
-	}, testdb.SQLite)
 }
 
 // On PostgreSQL, the connection of the handler's tx is not serialized with other handles.
