@@ -47,6 +47,9 @@ type Evidence struct {
 	// FailedWrite is a result of [DescribeFailedWrite], for a write that the handler has not rolled back.
 	FailedWrite string
 
+	// EarlyUnlock is the line that has released a session lock after a write that the handler has not rolled back.
+	EarlyUnlock string
+
 	Inner *InnerCalls
 }
 
@@ -87,6 +90,11 @@ func (e Evidence) CheckIgnoredErrors() error {
 	if e.Transient != nil {
 		return fmt.Errorf("idempotency: the handler ignored a transient database error, or retried its statement, and was rolled back; "+
 			"retry the whole delivery, not the statement: %w", e.Transient)
+	}
+	if e.EarlyUnlock != "" {
+		return fmt.Errorf("idempotency: the handler was rolled back, because it released a session lock at %s after a write and before "+
+			"the commit, so the lock's next holder could lose the update; hold the lock around the whole call, or use a row lock: "+
+			"see docs/reference/transactions.md#locks", e.EarlyUnlock)
 	}
 	return nil
 }

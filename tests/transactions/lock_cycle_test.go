@@ -122,26 +122,3 @@ func TestLockCycleWithAnIndependentInnerDeliveryFails(t *testing.T) {
 		fixture.AssertBalance(t, store.db, 1, 1)
 	}, testdb.RowLocks)
 }
-
-func TestSessionLockReleasedAfterAWriteIsLoggedOnce(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		logs := &fixture.LogRecorder{}
-		db := fixture.OpenDB(t, fixture.DBOptions{GORM: gorm.Config{Logger: logs}})
-		lock := fixture.PerDatabase[string]{Postgres: "SELECT pg_advisory_lock(7)", MySQL: "SELECT GET_LOCK(DATABASE(), 10)"}.Of(t)
-		unlock := fixture.PerDatabase[string]{Postgres: "SELECT pg_catalog.pg_advisory_unlock(7)", MySQL: "DO release_lock (DATABASE())"}.Of(t)
-		fixture.RequireNoError(t, fixture.ViaDo(db, "before the write", func(tx *gorm.DB) error {
-			return errors.Join(tx.Exec(lock).Error, tx.Exec(unlock).Error, fixture.WriteOrder(tx), tx.Exec("SELECT 'RELEASE_LOCK(1)'").Error)
-		}))
-		fixture.AssertWarnings(t, logs)
-		for _, id := range []string{"first", "second"} {
-			fixture.RequireNoError(t, fixture.ViaDo(db, id, func(*gorm.DB) error {
-				return db.Connection(func(conn *gorm.DB) error {
-					conn = conn.Session(&gorm.Session{NewDB: true})
-					return errors.Join(conn.Exec(lock).Error, fixture.WriteOrder(conn), conn.Exec(unlock).Error)
-				})
-			}))
-		}
-		fixture.AssertWarnings(t, logs, "released a session lock")
-	}, testdb.Server, testdb.GoroutineFallback)
-}

@@ -1,6 +1,9 @@
 package sqltext
 
-import "strings"
+import (
+	"strconv"
+	"strings"
+)
 
 // ChangesSession reports whether query has a statement whose effect on the connection survives a rollback. On PostgreSQL, that
 // is not true of settings and temporary tables.
@@ -22,12 +25,13 @@ func (s Syntax) ChangesSession(query string) bool {
 	return false
 }
 
-// mentionsLock reports whether query contains the part that all sessionLockFunctions share, in any case.
+// mentionsLock reports whether query contains _LOCK or _UNLOCK in any case, as each function for session locks does.
 func mentionsLock(query string) bool {
-	const word = "LOCK"
 	for part := range strings.SplitSeq(query, "_") {
-		if len(part) >= len(word) && equalFoldASCII(part[:len(word)], word) {
-			return true
+		for _, word := range []string{"LOCK", "UNLOCK"} {
+			if len(part) >= len(word) && equalFoldASCII(part[:len(word)], word) {
+				return true
+			}
 		}
 	}
 	return false
@@ -39,31 +43,75 @@ var sessionLockFunctions = []string{
 }
 
 // sessionUnlockFunctions release those locks.
-var sessionUnlockFunctions = []string{"RELEASE_LOCK", "RELEASE_ALL_LOCKS", "PG_ADVISORY_UNLOCK", "PG_ADVISORY_UNLOCK_ALL"}
+var sessionUnlockFunctions = []string{
+	"RELEASE_LOCK", "RELEASE_ALL_LOCKS", "PG_ADVISORY_UNLOCK", "PG_ADVISORY_UNLOCK_SHARED", "PG_ADVISORY_UNLOCK_ALL",
+}
 
-// ReleasesSessionLock reports whether query is a SELECT, DO or SET statement that releases a session lock.
-func (s Syntax) ReleasesSessionLock(query string) bool {
-	l := s.lexer(query)
-	if !l.next().is("SELECT", "DO", "SET") {
-		return false
+// AllLocks is the name that [Syntax.SessionLocks] returns for a function that releases every lock, and so has no arguments.
+const AllLocks = ""
+
+// SessionLocks returns the names of the session locks that query tries to take, and of those that it releases. A name is the SQL
+// that identifies the lock, with the values of args in place of its parameters.
+func (s Syntax) SessionLocks(query string, args []any) (taken, released []string) {
+	if !mentionsLock(query) {
+		return nil, nil
 	}
-	for !l.find(sessionUnlockFunctions...).endsStatement() {
-		if l.next().text == "(" {
+	l := s.lexer(query)
+	questionMarks := 0
+	var previous token
+	for t := l.next(); t.kind != tokenEOF; t = l.next() {
+		switch {
+		case t.text == "?":
+			questionMarks++
+		case t.text == "(" && previous.is(sessionLockFunctions...):
+			taken = append(taken, l.peekLockName(args, questionMarks))
+		case t.text == "(" && previous.is(sessionUnlockFunctions...):
+			released = append(released, l.peekLockName(args, questionMarks))
+		}
+		previous = t
+	}
+	return taken, released
+}
+
+// peekLockName returns the name in the call whose parenthesis has just been read. questionMarks counts the earlier parameters.
+func (l *lexer) peekLockName(args []any, questionMarks int) string {
+	ahead := *l
+	var parts []string
+	for t := ahead.next(); !t.endsStatement() && ahead.depth >= l.depth; t = ahead.next() {
+		startsTimeout := l.mysql && t.text == "," && ahead.depth == l.depth
+		if startsTimeout {
+			break
+		}
+		parameter := 0
+		switch t.text {
+		case "?":
+			questionMarks++
+			parameter = questionMarks
+		case "$":
+			parameter, _ = strconv.Atoi(ahead.next().text)
+		}
+		part := strings.Trim(t.folded(), "'")
+		if parameter >= 1 && parameter <= len(args) {
+			part = parameterText(args[parameter-1])
+		}
+		parts = append(parts, strconv.Quote(part))
+	}
+	return strings.Join(parts, " ")
+}
+
+// ModifiesRows reports whether a statement of query evidently inserts, updates or deletes rows. A statement that is not a read
+// need not: it may only take a lock.
+func (s Syntax) ModifiesRows(query string) bool {
+	l := s.lexer(query)
+	for first := range l.statements() {
+		if first.is("WITH") {
+			first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
+		}
+		if first.is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "CALL") {
 			return true
 		}
 	}
 	return false
-}
-
-// ModifiesRows reports whether query evidently inserts, updates or deletes rows. A statement that is not a read need not:
-// it may only take a lock.
-func (s Syntax) ModifiesRows(query string) bool {
-	l := s.lexer(query)
-	first := l.next()
-	if first.is("WITH") {
-		first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
-	}
-	return first.is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "CALL")
 }
 
 // CountsItsRows reports whether the number of rows that query affects or returns is the number that it has changed. That is not

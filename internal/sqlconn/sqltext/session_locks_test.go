@@ -1,6 +1,7 @@
 package sqltext_test
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
@@ -32,6 +33,45 @@ func TestChangesSession(t *testing.T) {
 			if got := syntax.ChangesSession(query); got != want {
 				t.Errorf("%q: got %t, want %t", query, got, want)
 			}
+		}
+	}
+}
+
+func TestSessionLocks(t *testing.T) {
+	t.Parallel()
+	args := []any{"a", 2, "c"}
+	for syntax, queries := range map[sqltext.Syntax]map[string]string{
+		sqltext.Standard: {
+			"SELECT pg_advisory_lock(2); SELECT pg_catalog.PG_ADVISORY_UNLOCK ($2)": `["2"] ["2"]`,
+			"SELECT pg_try_advisory_lock(1, HashText($1))":                          `["1" "," "hashtext" "(" "a" ")"] []`,
+			"UPDATE jobs SET done = true RETURNING pg_advisory_unlock_shared(id)":   `[] ["id"]`,
+			"SELECT pg_advisory_xact_lock(1), 'pg_advisory_unlock(1)'":              `[] []`,
+			"SELECT pg_advisory_unlock($9":                                          `[] ["$"]`,
+		},
+		sqltext.MySQL: {
+			"SELECT GET_LOCK(?, ?), RELEASE_LOCK(?)":     `["a"] ["c"]`,
+			"DO GET_LOCK('a', 10), release_lock(?)":      `["a"] ["a"]`,
+			"SELECT release_lock, get_lock FROM options": `[] []`,
+		},
+	} {
+		for query, want := range queries {
+			if got := fmt.Sprint(syntax.SessionLocks(query, args)); got != want {
+				t.Errorf("%q: got %s, want %s", query, got, want)
+			}
+		}
+	}
+}
+
+func TestModifiesRows(t *testing.T) {
+	t.Parallel()
+	for query, want := range map[string]bool{
+		"SELECT pg_advisory_lock(1); UPDATE t SET n = 1":  true,
+		"WITH gone AS (DELETE FROM t) SELECT 1":           true,
+		"WITH held AS (SELECT 1 FOR UPDATE) TABLE held":   false,
+		"SELECT pg_advisory_lock(1); SELECT '; UPDATE t'": false,
+	} {
+		if got := sqltext.Standard.ModifiesRows(query); got != want {
+			t.Errorf("%q: got %t, want %t", query, got, want)
 		}
 	}
 }
