@@ -1,6 +1,7 @@
 package sharedtx
 
 import (
+	"context"
 	"database/sql"
 	"sync"
 	"sync/atomic"
@@ -11,6 +12,8 @@ type firstWrite struct {
 	// order is locked by each of those reads for reading, and by the first write for writing.
 	order     sync.RWMutex
 	announced atomic.Bool
+	// hasReads reports that there has been such a read.
+	hasReads atomic.Bool
 }
 
 // MayHaveWritten reports whether a read in the transaction can have another result than one on the pool. The application may
@@ -41,8 +44,21 @@ func (s *Subtx) AcquireBeforeWrites() (pool *sql.DB, release func()) {
 		order.RUnlock()
 		return nil, nil
 	}
+	s.t.firstWrite.hasReads.Store(true)
 	return pool, func() {
 		s.Release()
 		order.RUnlock()
+	}
+}
+
+// FinishEarlyReads must be called before a handler is rolled back. The reads of [Subtx.AcquireBeforeWrites] may belong to other
+// work, which the rollback must not cancel. It therefore follows them as a write does, and buffers their remaining rows.
+func (t *Transaction) FinishEarlyReads() {
+	if t.MayHaveWritten() { // The first write has done that.
+		return
+	}
+	t.announceWrite()
+	if t.firstWrite.hasReads.Load() && t.lock(context.Background()) == nil {
+		t.unlock()
 	}
 }

@@ -20,6 +20,8 @@ import (
 // outside. If the handler is still running, it may be waiting for that write. The write is rejected, and the delivery fails.
 //
 // A read joins until the transaction has written. After that it could return uncommitted rows, so it is treated like a write.
+// It joins because it may be part of a fan-out, which would wait forever for a second connection if handlers held them all. A
+// worker's read therefore shares the handler's connection, and its timeout can end that connection.
 //
 // Each route into the handler's transaction waits with endsSoon. CheckSender, which the driver calls, covers all of them.
 

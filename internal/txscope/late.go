@@ -13,6 +13,8 @@ import (
 
 // The next delivery retries a failed handler, including the work that it left running. A write that arrives after the
 // rollback would therefore happen twice, so it is rejected. A goroutine that a failed handler started is an orphan.
+//
+// ErrSkip counts as a failure here. It stores no key, so each duplicate of the event would repeat the write.
 
 const reasonLateWrite = "the handler already failed and was rolled back, so a retry would repeat this write; " +
 	"use idempotency.WithoutScope for a write that must survive the failure"
