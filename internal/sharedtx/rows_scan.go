@@ -1,17 +1,18 @@
 package sharedtx
 
 import (
-	"cmp"
 	"database/sql"
 	"database/sql/driver"
-	"errors"
 	"reflect"
 	"slices"
 	"time"
 )
 
-// NextRow implements driver.RowsColumnScanner. That interface lets pgx scan arrays and ranges directly into the
-// caller's variables.
+// scanningRows implements driver.RowsColumnScanner, which lets pgx scan arrays and ranges directly into the caller's variables.
+// Only PostgreSQL's rows do, because database/sql then keeps them locked during a Scanner.
+type scanningRows struct{ *rows }
+
+// NextRow moves to the next row.
 func (r *rows) NextRow() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -30,7 +31,7 @@ func (r *rows) NextRow() error {
 	return r.endOfRows()
 }
 
-// Next implements driver.Rows. database/sql calls NextRow and ScanColumn instead.
+// Next implements driver.Rows.
 func (r *rows) Next(row []driver.Value) error {
 	if err := r.NextRow(); err != nil {
 		return err
@@ -41,8 +42,11 @@ func (r *rows) Next(row []driver.Value) error {
 }
 
 // ScanColumn implements driver.RowsColumnScanner.
-func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
-	if needsDriver(dest) {
+func (r scanningRows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
+	r.subtx.t.converting.Add(1)
+	defer r.subtx.t.converting.Add(-1)
+	by := converterOf(dest)
+	if by != databaseSQL && r.write == nil { // A pipelined connection has buffered a write's rows itself.
 		if isScanned, err := r.scanInDriver(index, dest); isScanned {
 			return err
 		}
@@ -51,25 +55,46 @@ func (r *rows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
 	if err != nil {
 		return err
 	}
-	return sql.ConvertAssign(ctx, dest, row[index]) // A sql.Scanner may use another handle, which needs r.mu.
+	if ahead, isAhead := row[index].(rescanned); isAhead {
+		row[index] = ahead.original
+		if ahead.moveTo(dest) {
+			return ahead.err
+		}
+	}
+	canRescan := by != databaseSQL && r.columns[index].DatabaseTypeName() != ""
+	if by != driverOnly || !canRescan {
+		if err := sql.ConvertAssign(ctx, dest, row[index]); err == nil || !canRescan {
+			return err
+		}
+	}
+	return r.scanBuffered(row, index, dest)
 }
 
-// needsDriver reports whether dest may need a driver's own conversion. Types that database/sql converts in the same way, and
-// each sql.Scanner, do not.
-func needsDriver(dest any) bool {
+// converter is who can scan a value into a variable.
+type converter int
+
+const (
+	databaseSQL converter = iota // Every driver leaves the variable to database/sql.
+	eitherOne                    // database/sql either fails, or has the driver's result.
+	driverOnly
+)
+
+func converterOf(dest any) converter {
 	for t := reflect.TypeOf(dest); t != nil; t = t.Elem() {
 		switch {
 		case t.Implements(reflect.TypeFor[sql.Scanner]()):
-			return false
+			return databaseSQL
 		case t.Implements(reflect.TypeFor[bytesScanner]()):
-			return true
+			return driverOnly
 		case t == reflect.TypeFor[[]byte](), t == reflect.TypeFor[sql.RawBytes](), t == reflect.TypeFor[time.Time]():
-			return false
+			return databaseSQL
+		case slices.Contains([]reflect.Kind{reflect.Array, reflect.Map, reflect.Slice, reflect.Struct}, t.Kind()):
+			return eitherOne
 		case t.Kind() != reflect.Pointer || t.Name() != "": // A named pointer can point to itself.
-			return slices.Contains([]reflect.Kind{reflect.Array, reflect.Map, reflect.Slice, reflect.Struct}, t.Kind())
+			return databaseSQL
 		}
 	}
-	return false
+	return databaseSQL
 }
 
 // bytesScanner is pgtype.BytesScanner.
@@ -85,8 +110,7 @@ func (r *rows) scanInDriver(index int, dest any) (isScanned bool, err error) {
 	var discarded any
 	dests := slices.Repeat([]any{&discarded}, len(r.columns))
 	dests[index] = dest
-	err = r.source.Scan(dests...)
-	return true, cmp.Or(errors.Unwrap(err), err) // The caller adds the column's index and name again.
+	return true, columnError(r.source.Scan(dests...))
 }
 
 // currentRow returns the values of the current row, which stay valid when another statement uses the connection.

@@ -29,8 +29,8 @@ type streamedWrite struct {
 	markErrorSeen func()
 }
 
-// beginStreamedWrite reports the query to the supervisor as successful. That cannot wait for the last row, which any
-// goroutine may read: the supervisor identifies a write by the goroutine and the line that sent it.
+// beginStreamedWrite reports the query to the supervisor as successful. That cannot wait for the last row, because the
+// supervisor needs the writes and locks in the order in which they were sent.
 func (c *conn) beginStreamedWrite(ctx context.Context, query string, args []any, done func(error)) *streamedWrite {
 	_, report := c.supervise(ctx, &Statement{Query: query, Args: args})
 	report(nil)

@@ -30,8 +30,8 @@
 //   - After a handler has returned, its statements wait for its transaction to end. They then belong to the enclosing
 //     handler, or to none ([FromContext]). If the handler was rolled back, late writes are rejected (late.go).
 //   - A handler must not end its transaction or write to the idempotency_keys table (Router.checkAllowed).
-//   - A statement from a Valuer, Scanner or serializer cannot join, because the connection is busy with the statement
-//     that called it. A read runs outside the transaction, and a write is rejected ([Scope.InStatement]).
+//   - A statement from code that the driver calls, such as UnmarshalJSON, cannot join, because the connection is busy
+//     with another. A read runs outside the transaction, and a write is rejected ([Scope.InStatement]).
 //
 // Begin, and other direct calls on the pool, follow the same rules to find a handler (resolvePool). So does a call of
 // Do, except that it is standalone if a handler merely started its goroutine (placeCall).

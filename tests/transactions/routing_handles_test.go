@@ -262,17 +262,17 @@ type writingValuer struct{ db *gorm.DB }
 
 func (w writingValuer) Value() (driver.Value, error) { return "e", fixture.WriteOrder(w.db) }
 
-// A write from a Valuer would run outside the handler's transaction.
-func TestValuerWriteIsRejected(t *testing.T) {
+func TestValuerWriteJoins(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := fixture.OpenDB(t, fixture.DBOptions{})
-		_, err := idempotency.Do(db, "s", "e", nil, func(tx *gorm.DB) error {
-			_ = tx.Exec("INSERT INTO orders (event) VALUES (?)", writingValuer{db: fixture.GlobalHandle(db, tx)}).Error
-			return nil
-		})
-		fixture.RequireError(t, err, idempotency.ErrRefused)
-		fixture.RequireRolledBack(t, db, err)
+		for _, result := range []error{fixture.ErrRollback, nil} {
+			fixture.RequireError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+				fixture.MustExec(t, tx, "INSERT INTO orders (event) VALUES (?)", writingValuer{db: fixture.GlobalHandle(db, tx)})
+				return result
+			}), result)
+		}
+		fixture.AssertOrderCount(t, db, "e", 2)
 	})
 }
 
