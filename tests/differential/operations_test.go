@@ -1,6 +1,7 @@
 package differential
 
 import (
+	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
@@ -119,6 +120,14 @@ var statements = []*operation{
 	{
 		code: `$db.Clauses(forUpdate).Find(&[]crate{}, $key).Error`,
 		run:  func(c *call) error { return c.finish(c.db.Clauses(forUpdate).Find(&c.read, c.key)) },
+	},
+	{
+		code: `lockAsArray($db, $key, &[]crate{})`,
+		run:  func(c *call) error { return lockAsArray(c.db, c.key, &c.read) },
+	},
+	{
+		code: `lookUpReadOnly($db, $key, &[]crate{})`,
+		run:  func(c *call) error { return lookUpReadOnly(c.db, c.key, &c.read) },
 	},
 	{
 		code: `$db.Exec("UPDATE missing SET n = 1").Error`,
@@ -291,6 +300,31 @@ func insertCrateSQL(id int) string { return fmt.Sprintf("INSERT INTO crates VALU
 func updateInBatches(db *gorm.DB, n int) *gorm.DB {
 	var batch []crate
 	return db.FindInBatches(&batch, 2, func(tx *gorm.DB, _ int) error { return tx.Model(&batch).Update("n", n).Error })
+}
+
+// lockAsArray reads a crate under a row lock. On PostgreSQL, it scans an array.
+func lockAsArray(db *gorm.DB, key int, read *[]crate) error {
+	locked := db.Model(&crate{}).Clauses(forUpdate).Where("id = ?", key)
+	if db.Name() != "postgres" {
+		return locked.Find(read).Error
+	}
+	var fields []int
+	if err := locked.Select("ARRAY[id, n]").Row().Scan(&fields); err != nil {
+		return err
+	}
+	*read = []crate{{ID: fields[0], N: fields[1]}}
+	return nil
+}
+
+// lookUpReadOnly selects a tenant, and reads a crate that may not exist.
+func lookUpReadOnly(db *gorm.DB, key int, read *[]crate) error {
+	selectTenant := map[string]string{"postgres": "SET LOCAL app.tenant = 'a'", "mysql": "SET @tenant = 'a'", "sqlite": "PRAGMA user_version"}
+	return db.Transaction(func(tx *gorm.DB) error {
+		if err := tx.Exec(selectTenant[db.Name()]).Error; err != nil {
+			return err
+		}
+		return tx.First(read, key).Error
+	}, &sql.TxOptions{ReadOnly: true})
 }
 
 // createNoteInTransaction rolls its note back if key is 1 or 2.
