@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/callopt"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
 // delivery is a webhook event or API request, together with its idempotency key.
@@ -58,9 +59,10 @@ func (d delivery) do(db *gorm.DB, handle txFunc) (*idempotency.Result, error) {
 		handlerErr = handle(tx)
 		return handlerErr
 	}, d.options()...)
+	err = verdict.Readable(err)
 
 	// A mismatch can also come from the handler instead of this key.
-	keyMismatch := errors.Is(err, idempotency.ErrDigestMismatch) && !errors.Is(handlerErr, idempotency.ErrDigestMismatch)
+	keyMismatch := errors.Is(err, idempotency.ErrDigestMismatch) && !errors.Is(verdict.Readable(handlerErr), idempotency.ErrDigestMismatch)
 	if keyMismatch && d.redacted {
 		return replayUnchecked(db, d.source, d.id)
 	}

@@ -71,7 +71,7 @@ func (c *call) deliver(ctx context.Context, payload []byte) (*idempotency.Result
 	}()
 	result, err := idempotency.Do(c.db.WithContext(ctx), source, c.id, payload, c.runHandler, withRequestDigest)
 	returned = true
-	return result, err
+	return result, verdict.Readable(err)
 }
 
 // runHandler calls the handler inside the transaction, and stores its response. An error rolls the transaction back.
@@ -87,6 +87,7 @@ func (c *call) runHandler(tx *gorm.DB) error {
 	scope := txscope.HandlerOf(tx)
 	checkDenial := scope.WatchWrites()
 	c.response.message, c.handlerErr = c.handler(ctx, c.request)
+	c.handlerErr = verdict.Readable(c.handlerErr)
 	c.response.header, c.response.trailer = stream.close()
 	if c.work.graceExpired() {
 		return errClientLeft

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -290,4 +291,23 @@ func TestBlockedClaimIsLogged(t *testing.T) {
 		s.requireLogged("returned Aborted")
 		s.requireLogged("the claim was blocked")
 	}, testdb.PostgreSQL)
+}
+
+// textError has a method Error that panics for a nil pointer.
+type textError struct{ text string }
+
+func (e *textError) Error() string { return e.text }
+
+func TestErrorThatHoldsANilPointerFailsTheCall(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		s := newShop(t, idempotency.Config{})
+		for _, failure := range []error{(*textError)(nil), (*idempotency.ConfigError)(nil), fmt.Errorf("save: %w", (*net.OpError)(nil))} {
+			r := s.serve(s.createThen(func(context.Context) (any, error) { return nil, failure })).create("k")
+			if got := status.Code(r.err); got != codes.Unknown {
+				t.Errorf("%T: got %v, want Unknown", failure, got)
+			}
+			s.requireRows(0, 0)
+		}
+	})
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"testing"
 	"time"
@@ -359,5 +360,14 @@ func TestMiddlewarePassesTheSpanToTheRequest(t *testing.T) {
 			t.Errorf("got the attributes %v, want a failure", got)
 		}
 		wantNoSecret(t, spans[1])
+	})
+}
+
+func TestErrorThatHoldsANilPointerEndsItsSpan(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, tel := open(t, idempotency.Config{})
+		_ = deliver(db, "1", func(*gorm.DB) error { return (*url.Error)(nil) })
+		wantSpan(t, tel.spans(1)[0], delivery("1", "failed", "error.type", "_OTHER"))
 	})
 }

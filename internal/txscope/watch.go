@@ -37,7 +37,7 @@ func Watch(ctx context.Context, fn func(context.Context) error) error {
 	w := new(watch)
 	runningWatches.Add(1)
 	defer runningWatches.Add(-1)
-	err := fn(context.WithValue(ctx, watchKey{}, w))
+	err := verdict.Readable(fn(context.WithValue(ctx, watchKey{}, w)))
 	if !verdict.IsFinal(err) {
 		return err
 	}
