@@ -29,11 +29,7 @@ func withTx(ctx context.Context, beginner store.Beginner, waitUntil time.Time, s
 			return
 		}
 		rollbackFailed = true
-		if result.Outcome == Failed {
-			result = RollbackFailure(err, result.Err)
-		} else {
-			result = Failure(err) // What the transaction found out about the key is not the reason.
-		}
+		result = RollbackFailure(err, result)
 	}()
 	return step(tx), false
 }

@@ -9,8 +9,8 @@ import (
 )
 
 // reasonSavepointFailed is a reason for markRollbackOnly.
-const reasonSavepointFailed = "a savepoint statement failed; a context may have ended during an earlier statement; " +
-	"if the connection is busy, check that the handler closes every Rows it opens"
+const reasonSavepointFailed = "a savepoint statement failed; the connection may be lost, closed at the end of a statement's context, " +
+	"or busy with Rows that are still open"
 
 // Savepoint returns the statement that creates one of the library's savepoints. They are numbered from 1: with a common
 // name, overlapping savepoints would roll each other back.

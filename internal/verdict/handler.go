@@ -204,7 +204,13 @@ func (e Evidence) replaceFinal(err error) error {
 }
 
 // observedFailure returns a failure that may have caused the handler's error, and that may not recur on a retry, or nil.
-func (e Evidence) observedFailure() error { return cmp.Or(e.ContextErr, e.Temporary) }
+func (e Evidence) observedFailure() error {
+	failure := cmp.Or(e.ContextErr, e.Temporary)
+	if failure == nil && Transient(e.RollbackCause) { // Temporary misses the library's own statements, such as a savepoint.
+		return e.RollbackCause
+	}
+	return failure
+}
 
 // temporaryReason returns such a failure if the handler has itself given it as the reason for a skip or a Permanent error.
 func (e Evidence) temporaryReason(err error) error {

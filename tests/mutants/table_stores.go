@@ -5,8 +5,8 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "ended-transaction-is-still-used",
 		file:  "internal/sharedtx/statement.go",
-		old:   "return t.probe() != nil",
-		new:   "return false",
+		old:   "if err := t.probe(); err != nil {",
+		new:   "if err := t.probe(); false {",
 		pkg:   "tests/stores",
 		tests: []string{"TestErrorThatEndsTheTransactionOnSQLite"},
 	},
