@@ -3,6 +3,7 @@ package compat_test
 import (
 	"context"
 	"crypto/rand"
+	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
@@ -232,6 +233,19 @@ func TestKeptChainReturnsToTheReplica(t *testing.T) {
 				assertVisibleOrders(t, c.chain, c.wantOutside)
 			}
 		}
+	})
+}
+
+func TestReadOnlyTransactionOnAReplicaSelectsATenant(t *testing.T) {
+	t.Parallel()
+	eachPluginOrder(t, func(t *testing.T, db *gorm.DB) {
+		selectTenant := map[string]string{"postgres": "SET LOCAL app.tenant = 'a'", "mysql": "SET @tenant = 'a'", "sqlite": "PRAGMA user_version"}
+		_, err := idempotency.Do(db, "s", "evt", nil, func(tx *gorm.DB) error {
+			return db.WithContext(tx.Statement.Context).Clauses(dbresolver.Read).Transaction(func(own *gorm.DB) error {
+				return errors.Join(own.Exec(selectTenant[db.Name()]).Error, own.Find(&[]order{}).Error)
+			}, &sql.TxOptions{ReadOnly: true})
+		})
+		requireNoError(t, err)
 	})
 }
 

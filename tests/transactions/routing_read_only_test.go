@@ -186,3 +186,33 @@ func TestStoresThatSelectATenantAndWriteUseFewTransactionIDs(t *testing.T) {
 		}
 	}, testdb.PostgreSQL)
 }
+
+// The workers' transactions must be writable again after a store's read-only one.
+func TestReadOnlyTransactionOnCitus(t *testing.T) {
+	t.Parallel()
+	database := testdb.Citus(t)
+	db := fixture.OpenDB(t, fixture.DBOptions{Dialector: database.Dialector(database.DSN(t))})
+	fixture.MustExec(t, db, "CREATE TABLE crates (id int PRIMARY KEY, sizes int[])")
+	fixture.MustExec(t, db, "SELECT create_distributed_table('crates', 'id')")
+	const insert = "INSERT INTO crates VALUES (?, '{7}') RETURNING sizes"
+	lookup := []string{"SET LOCAL app.tenant = 'a'", "DECLARE found CURSOR FOR SELECT min(sizes[1]), version() FROM crates", "MOVE found",
+		"SELECT min(sizes[1]) FROM crates WHERE version() <> ''"}
+	fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+		store := fixture.GlobalHandle(db, tx)
+		for id := range 8 {
+			var sizes []int
+			if err := store.Raw(insert, id).Row().Scan(&sizes); err != nil || len(sizes) != 1 {
+				t.Errorf("got %v and the error %v, want one size", sizes, err)
+			}
+			lookUp(t, store, lookup, []error{nil, gorm.ErrRecordNotFound}[id%2])
+		}
+		return nil
+	}))
+	err := fixture.ViaDo(db, "write", func(tx *gorm.DB) error {
+		return fixture.GlobalHandle(db, tx).Transaction(func(own *gorm.DB) error { return own.Exec(insert, 8).Error }, readOnly)
+	})
+	fixture.AssertMentions(t, err, "read-only transaction")
+	if got := fixture.QueryValue[int](t, db, "SELECT count(*) FROM crates"); got != 8 {
+		t.Errorf("got %d crates, want 8", got)
+	}
+}
