@@ -5,12 +5,16 @@ import (
 	"database/sql/driver"
 	"fmt"
 	"reflect"
+	"slices"
+	"strings"
+	"sync"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
+	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
-// A driver.Valuer or a sql.Scanner may query the database. This package therefore calls them while the connection is free. Only
-// their statement's own *sql.Tx is locked then.
+// A driver.Valuer or a sql.Scanner may query the database. This package therefore calls those of a statement's arguments and
+// columns while the connection is free. Only that statement's own *sql.Tx is locked then.
 
 // The functions below call the application's code, and are recognized on the stack.
 var (
@@ -26,6 +30,11 @@ func (s *Subtx) MayHaveLockedTx() bool {
 	return s.t.converting.Load() > 0 && !s.isApplicationTransaction() && gormconn.CalledBy(256, inValuer, inScanner)
 }
 
+// InValuer reports whether the calling goroutine is in a Valuer of one of the transaction's statements.
+func (t *Transaction) InValuer() bool {
+	return t.converting.Load() > 0 && gormconn.CalledBy(256, inValuer)
+}
+
 // InStatement reports whether the calling goroutine holds the connection, so that another statement would wait forever. That is
 // so in code that the underlying driver calls, such as UnmarshalJSON.
 func (t *Transaction) InStatement() bool {
@@ -36,8 +45,10 @@ func (t *Transaction) InStatement() bool {
 	caller := gormconn.NearestCaller(256, inValuer, inScanner, inStreamedScan, inBufferedScan,
 		"database/sql.withLock", "database/sql.resultFromStatement", "database/sql.rowsiFromStatement", "gorm.io/gorm.Scan")
 	switch caller {
-	case "", inValuer, inScanner:
+	case "", inScanner:
 		return false
+	case inValuer: // Its statement may be holding back the first write. Until that write, a read on the pool has the same result.
+		return t.firstWrite.hasReads.Load() && !t.MayHaveWritten()
 	case "gorm.io/gorm.Scan":
 		return isDirect // Only the rows of a direct statement cannot be buffered.
 	default:
@@ -45,7 +56,7 @@ func (t *Transaction) InStatement() bool {
 	}
 }
 
-// evaluateValuers replaces each driver.Valuer in args with its value.
+// evaluateValuers replaces each driver.Valuer in args with its value, unless the driver may treat it differently.
 func (t *Transaction) evaluateValuers(args []any) error {
 	t.converting.Add(1)
 	defer t.converting.Add(-1)
@@ -55,7 +66,7 @@ func (t *Transaction) evaluateValuers(args []any) error {
 			arg = named.Value
 		}
 		valuer, isValuer := arg.(driver.Valuer)
-		if !isValuer || isNilPointer(valuer) { // The drivers know which nil pointers have a value.
+		if !isValuer || isLeftToDriver(valuer) || mocked.Is(t.Pool) {
 			continue
 		}
 		value, err := valuer.Value()
@@ -70,7 +81,21 @@ func (t *Transaction) evaluateValuers(args []any) error {
 	return nil
 }
 
-func isNilPointer(value any) bool {
-	v := reflect.ValueOf(value)
-	return v.Kind() == reflect.Pointer && v.IsNil()
+// hasPgxMethod caches, for a reflect.Type, whether it has a method such as DateValue or TextValue.
+var hasPgxMethod sync.Map
+
+// isLeftToDriver reports whether the driver may not call Value. That is so for a nil pointer, and pgx prefers its own methods.
+func isLeftToDriver(valuer driver.Valuer) bool {
+	value := reflect.ValueOf(valuer)
+	if value.Kind() == reflect.Pointer && value.IsNil() {
+		return true
+	}
+	found, isCached := hasPgxMethod.Load(value.Type())
+	if !isCached {
+		found = slices.ContainsFunc(slices.Collect(value.Type().Methods()), func(method reflect.Method) bool {
+			return method.Name != "Value" && strings.HasSuffix(method.Name, "Value")
+		})
+		hasPgxMethod.Store(value.Type(), found)
+	}
+	return found.(bool)
 }

@@ -98,6 +98,9 @@ func (t *Transaction) wait(ctx context.Context, w *waiter) error {
 		case blocker == nil:
 			t.removeWaiter(w)
 			return nil
+		case t.RollbackCause() != nil: // An earlier statement may have waited in vain.
+			t.removeWaiter(w)
+			return t.RollbackCause()
 		case blocker.tx != previousBlocker:
 			// The timeout restarts for each blocker: a long queue that advances is not a deadlock.
 			previousBlocker = blocker.tx
@@ -184,11 +187,11 @@ type waitTimeoutError struct {
 func (e waitTimeoutError) Error() string { return "idempotency: " + e.reason() }
 
 func (e waitTimeoutError) reason() string {
-	table := "a table"
+	action := "written, locked, or used a setting, a cursor or a function"
 	if e.table != "" {
-		table = e.table
+		action = "written to or locked " + e.table
 	}
 	return fmt.Sprintf("a statement timed out after %v waiting for another goroutine's open transaction in the same handler, "+
-		"which has written to or locked %s; if that transaction is waiting for this statement, "+
-		"use its tx for the statement, or start this goroutine inside it", internalTimeout, table)
+		"which has %s; if that transaction is waiting for this statement, let it end first, use its tx for the statement, "+
+		"or, without ContextOnly, start this goroutine inside it", internalTimeout, action)
 }

@@ -38,13 +38,16 @@ const (
 )
 
 // isGuess reports whether nothing proves that a call with ctx comes from a handler in the transaction of s. The proofs are that
-// handler's context, its own goroutine, and the context of its caller's HTTP request.
+// handler's context, its own goroutine, a Valuer of its statement, and the context of its caller's HTTP request.
 func (s *Scope) isGuess(ctx context.Context) bool {
 	sender, marked := markedScope(ctx)
 	if !marked {
 		sender = anyRunningScope()
 	}
 	if sender != nil && sender.Subtx.Transaction() == s.Subtx.Transaction() {
+		return false
+	}
+	if !marked && s.Subtx.Transaction().InValuer() {
 		return false
 	}
 	return marked || !slices.ContainsFunc(s.callerLineages(), lineage.Of(originalContext(ctx)).InRequestOf)

@@ -11,7 +11,9 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
+	"github.com/jackc/pgx/v5/pgtype"
 	"gorm.io/gorm"
 	"gorm.io/gorm/clause"
 
@@ -266,4 +268,71 @@ func TestScannerCanReadTheColumnTypesOnSQLite(t *testing.T) {
 			return rows.Scan(&typeReader{rows: rows})
 		}))
 	}, testdb.SQLite)
+}
+
+// Value has no context, so a field's lookup of its key has none either.
+func TestValuerWithoutAContextJoinsWithItsStatement(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenWallets(t, fixture.DBOptions{})
+		fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+			fixture.MustExec(t, tx, "UPDATE wallets SET balance = 2")
+			return fixture.RunConcurrently(4, func(int) error {
+				valuer := keyVersion{db: db}
+				err := db.WithContext(tx.Statement.Context).Exec("INSERT INTO orders (event) VALUES (?)", &valuer).Error
+				if valuer.seen != 2 {
+					t.Errorf("got the version %d, want 2", valuer.seen)
+				}
+				return err
+			})
+		}))
+	}, testdb.GoroutineFallback)
+}
+
+// valuerFunc is a driver.Valuer that calls a function.
+type valuerFunc func() error
+
+func (f valuerFunc) Value() (driver.Value, error) { return "e", f() }
+
+// The handler's first write waits for a worker's read, so the query of that read's Valuer must not wait for the write.
+func TestValuerOfAWorkersReadDoesNotHang(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		entered := make(chan struct{})
+		enter := sync.OnceFunc(func() { close(entered) })
+		valuer := valuerFunc(func() error {
+			enter()
+			time.Sleep(50 * time.Millisecond) // The handler's write arrives meanwhile.
+			return db.Find(&[]fixture.Order{}).Error
+		})
+		read := make(chan error, 1)
+		fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+			go func() { read <- db.Find(&[]fixture.Order{}, "event = ?", valuer).Error }()
+			<-entered
+			return fixture.WriteOrder(tx)
+		}))
+		fixture.RequireNoError(t, <-read)
+	}, testdb.GoroutineFallback)
+}
+
+// Without the parameter's type, pgx would send the time.Time of Value in UTC.
+func TestPgxEncodesItsOwnTypes(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := fixture.WithParameter(testdb.Of(t).DSN(t), "default_query_exec_mode", "exec")
+		db := fixture.OpenDB(t, fixture.DBOptions{Dialector: fixture.UnpipelinedDialector(t, dsn)})
+		date := pgtype.Date{Time: time.Date(2027, 1, 9, 0, 0, 0, 0, time.FixedZone("CET", 3600)), Valid: true}
+		type birthday struct{ pgtype.Date }
+		send := func(db *gorm.DB) string {
+			return fixture.QueryValue[string](t, db, "SELECT concat_ws(' ', CAST(? AS date), CAST(? AS date), CAST(? AS date))", date, &date, birthday{date})
+		}
+		want := send(db)
+		fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+			if got := send(tx); got != want {
+				t.Errorf("got %s, want %s", got, want)
+			}
+			return nil
+		}))
+	}, testdb.PostgreSQL)
 }

@@ -96,7 +96,10 @@ func (l *lexer) leavesData(first token) bool {
 	case first.is("DECLARE"):
 		return l.hasNoLockOr()
 	case first.is("PRAGMA"):
-		return l.find("=").endsStatement()
+		name := l.next().folded()
+		describesSchema := strings.HasSuffix(name, "info") || strings.HasSuffix(name, "_list")
+		readsValue := l.next().endsStatement() && name != "optimize" && name != "incremental_vacuum"
+		return describesSchema || readsValue
 	case first.is("SET") && !l.mysql:
 		return true
 	case l.mysql && first.is("SET", "SELECT"): // They can assign the result of a query to a variable.
