@@ -29,7 +29,7 @@ func TestWorkersRowsOutliveTheHandler(t *testing.T) {
 			err := enter(db, fmt.Sprint(i), func(*gorm.DB) error {
 				refresher = startWorker(t)
 				fixture.AssertNoError(t, refresher.run(func(db *gorm.DB) (err error) {
-					rows, err = db.Model(&fixture.Order{}).Rows() //nolint:sqlclosecheck // The next job closes them.
+					rows, err = db.Model(&fixture.Order{}).Rows() // The next job closes them.
 					return err
 				}, db))
 				return result
