@@ -125,10 +125,7 @@ var statements = []*operation{
 		code: `lockAsArray($db, $key, &[]crate{})`,
 		run:  func(c *call) error { return lockAsArray(c.db, c.key, &c.read) },
 	},
-	{
-		code: `lookUpReadOnly($db, $key, &[]crate{})`,
-		run:  func(c *call) error { return lookUpReadOnly(c.db, c.key, &c.read) },
-	},
+	readOnlyLookup,
 	{
 		code: `$db.Exec("UPDATE missing SET n = 1").Error`,
 		run:  func(c *call) error { return c.finish(c.db.Exec("UPDATE missing SET n = 1")) },
@@ -177,8 +174,12 @@ var statements = []*operation{
 	},
 }
 
-// The statements that the generator selects individually.
+// The statements that the generator or a rule selects individually.
 var (
+	readOnlyLookup = &operation{
+		code: `lookUpReadOnly($db, $key, &[]crate{})`,
+		run:  func(c *call) error { return lookUpReadOnly(c.db, c.key, &c.read) },
+	}
 	createCrate = &operation{
 		code: `$db.Create(&crate{ID: $key}).Error`,
 		run:  func(c *call) error { return c.finish(c.db.Create(&crate{ID: c.key})) },
