@@ -3,12 +3,14 @@ package mocks
 import (
 	"bytes"
 	"crypto/rand"
+	"database/sql"
 	"database/sql/driver"
 	"net/http"
 	"strings"
 	"testing"
 
 	"github.com/DATA-DOG/go-sqlmock"
+	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
@@ -122,4 +124,33 @@ func TestLargeContent(t *testing.T) {
 			return idempotency.Respond(tx, 200, strings.Repeat("x", 300<<10))
 		}))
 	})
+}
+
+// passThrough is a driver.ValueConverter that keeps each argument, as pgx does.
+type passThrough struct{}
+
+func (passThrough) ConvertValue(value any) (driver.Value, error) { return value, nil }
+
+func TestMocksConverterReceivesTheValuer(t *testing.T) {
+	t.Parallel()
+	conn, mock, err := sqlmock.New(sqlmock.ValueConverterOption(passThrough{}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	db, err := gorm.Open(postgres.New(postgres.Config{Conn: conn}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := db.Use(idempotency.New(idempotency.Config{})); err != nil {
+		t.Fatal(err)
+	}
+	name := sql.NullString{String: "tea", Valid: true}
+	claim := gormtest.Expect(mock).Claim("shop", "e").Won()
+	mock.ExpectExec("UPDATE orders").WithArgs(name).WillReturnResult(sqlmock.NewResult(0, 1))
+	claim.Commits()
+
+	_, err = idempotency.Do(db, "shop", "e", nil, func(tx *gorm.DB) error { return tx.Exec("UPDATE orders SET name = ?", name).Error })
+	if err != nil {
+		t.Error(err)
+	}
 }
