@@ -2,6 +2,7 @@ package claims
 
 import (
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -55,11 +56,9 @@ func TestDoValueReturnsSameValueToEveryDelivery(t *testing.T) {
 		db := fixture.OpenDB(t, fixture.DBOptions{})
 		at := time.Date(2025, 3, 30, 1, 59, 59, 1, time.UTC)
 		deliverValueTwice(t, db, "struct", &receipt{
-			Order:  "<ż>\x00",
-			Lines:  []string{},
-			At:     at,
-			hidden: 1,
-			Cache:  "x",
+			Order: "<ż>\x00",
+			Lines: []string{},
+			At:    at,
 		}, &receipt{Order: "<ż>\x00", Lines: []string{}, At: at},
 			`{"Order":"\u003cż\u003e\u0000","Total":0,"Lines":[],"At":"2025-03-30T01:59:59.000000001Z"}`)
 		deliverValueTwice[*receipt](t, db, "nil pointer", nil, nil, `null`)
@@ -73,6 +72,41 @@ func TestDoValueReturnsSameValueToEveryDelivery(t *testing.T) {
 }
 
 type namedBytes []byte
+
+func TestDoValueRejectsAValueThatWouldLoseAField(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		requireValueRejected(t, db, receipt{Cache: "SECRET"}, nil, idempotency.ErrInvalidResponse)
+		requireValueRejected(t, db, map[string]any{"SECRET": &receipt{hidden: 1}}, nil, idempotency.ErrInvalidResponse)
+
+		_, _, err := idempotency.Wrap(db).IdempotentValue("s", "e", nil, func(*gorm.DB) ([]receipt, error) { return []receipt{{}, {hidden: 1}}, nil })
+		fixture.AssertMentions(t, err, "([]claims.receipt)[].hidden")
+	})
+}
+
+func TestDoValueReturnsAModelAsGORMHasReadIt(t *testing.T) {
+	t.Parallel()
+	type invoice struct {
+		gorm.Model
+
+		PaidAt time.Time `json:",omitzero"`
+		Note   sql.NullString
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		fixture.RequireNoError(t, db.AutoMigrate(&invoice{}))
+		got, _, err := idempotency.DoValue(db, "s", "e", nil, func(tx *gorm.DB) ([]invoice, error) {
+			created := invoice{PaidAt: time.Now()}
+			var read invoice
+			err := errors.Join(tx.Create(&created).Error, tx.Delete(&created).Error, tx.Unscoped().Take(&read).Error)
+			return []invoice{created, read}, err
+		})
+		if err != nil || got[0].ID == 0 || got[1].ID != got[0].ID || !got[1].DeletedAt.Valid {
+			t.Errorf("got %+v, %v; want the deleted invoice twice", got, err)
+		}
+	})
+}
 
 // A value that cannot be stored, or cannot be decoded for a duplicate, is rejected before anything is committed. With
 // any error DoValue returns the zero value, whatever the handler returned.
