@@ -8,6 +8,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
@@ -42,7 +43,8 @@ func (in *Inbox) keepUnordered(ctx context.Context, message Message, earlierID s
 	if err := in.addUnordered(ctx, message, earlierID, cause); err != nil {
 		return fmt.Errorf("inbox: %w; the event was not stored: %w", reason, err)
 	}
-	return fmt.Errorf(`inbox: %w; if the event is new, it is kept as a dead letter without an ordering key; run "idempotency list --dead"`, reason)
+	err := fmt.Errorf(`inbox: %w; if the event is new, it is kept as a dead letter without an ordering key; run "idempotency list --dead"`, reason)
+	return store.Mark(err, failurelog.ErrInInbox)
 }
 
 // addUnordered makes a new event a dead letter. A known one is added like any redelivery.

@@ -54,7 +54,7 @@ func limitRPCCompression(request http.Header) {
 	if kind == "" || kind == grpcType { // Plain gRPC uses HTTP trailers, which are not compressed.
 		return
 	}
-	for _, name := range []string{"Accept-Encoding", "Grpc-Accept-Encoding", "Connect-Accept-Encoding"} {
+	for _, name := range []string{"Grpc-Accept-Encoding", "Connect-Accept-Encoding"} {
 		list := strings.Join(request.Values(name), ",")
 		accepted := strings.Fields(strings.ReplaceAll(list, ",", " "))
 		request.Del(name)
@@ -106,7 +106,7 @@ type rpcOutcome int
 
 const (
 	rpcNotFailed rpcOutcome = iota // The call has succeeded, or the request is no RPC.
-	rpcDenied                      // The code is a denial.
+	rpcDenied                      // The code is a client error.
 	rpcFailed                      // The call has failed in any other way.
 )
 
@@ -127,7 +127,7 @@ func rpcOutcomeOf(request http.Header, response *recorder) (rpcOutcome, error) {
 		return rpcFailed, errRPCStatus
 	case code == "0":
 		return rpcNotFailed, nil
-	case verdict.IsGRPCDenial(code):
+	case verdict.IsRPCClientError(code):
 		return rpcDenied, nil
 	}
 	return rpcFailed, nil
@@ -145,7 +145,7 @@ func connectStreamOutcome(response *recorder) (rpcOutcome, error) {
 		return rpcNotFailed, nil
 	}
 	fields, _ := end.Error.(map[string]any)
-	if code, _ := fields["code"].(string); verdict.IsConnectDenial(code) {
+	if code, _ := fields["code"].(string); verdict.IsRPCClientError(code) {
 		return rpcDenied, nil
 	}
 	return rpcFailed, nil

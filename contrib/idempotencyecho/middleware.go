@@ -12,6 +12,8 @@
 // unchanged, except for an ErrSkip or Permanent that [idempotency.Do] would overrule. A response that the handler has already
 // written is sent if its status is 400 or above, and discarded otherwise.
 //
+// Behind IdempotencyKey, a 4xx that would discard a write becomes 500: see docs/http-middleware.md#denials-after-a-write.
+//
 // The package imports only Echo, GORM, the standard library, and the packages idempotency, webhook and verdict.
 package idempotencyecho
 

@@ -21,6 +21,11 @@ func TestRouterSuite(t *testing.T) {
 	routersuite.Run(t, start)
 }
 
+func TestErrorHandlerCannotDiscardAWriteSilently(t *testing.T) {
+	t.Parallel()
+	routersuite.RunErrorHandler(t, start)
+}
+
 func start(t *testing.T, app routersuite.App) string {
 	var guards []echo.MiddlewareFunc
 	for _, guard := range app.Guards {
@@ -97,6 +102,7 @@ type suiteContext struct{ c *echo.Context }
 func (s suiteContext) RequestContext() context.Context { return s.c.Request().Context() }
 func (s suiteContext) OwnContext() context.Context     { return s.RequestContext() }
 func (s suiteContext) BindJSON(v any) error            { return s.c.Bind(v) }
+func (s suiteContext) Header(name string) string       { return s.c.Request().Header.Get(name) }
 func (s suiteContext) Query(name string) string        { return s.c.QueryParam(name) }
 func (s suiteContext) FormValue(name string) string    { return s.c.FormValue(name) }
 func (s suiteContext) AddHeader(name, value string)    { s.c.Response().Header().Add(name, value) }

@@ -108,6 +108,7 @@ type suiteContext struct{ c fiber.Ctx }
 func (s suiteContext) RequestContext() context.Context { return s.c.Context() }
 func (s suiteContext) OwnContext() context.Context     { return s.c }
 func (s suiteContext) BindJSON(v any) error            { return s.c.Bind().JSON(v) }
+func (s suiteContext) Header(name string) string       { return s.c.Get(name) }
 func (s suiteContext) Query(name string) string        { return s.c.Query(name) }
 func (s suiteContext) FormValue(name string) string    { return s.c.FormValue(name) }
 func (s suiteContext) AddHeader(name, value string)    { s.c.Response().Header.Add(name, value) }

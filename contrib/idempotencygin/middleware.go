@@ -12,6 +12,8 @@
 // the client receives the error status that the handler set, or 500. In c.Errors, an ErrSkip or Permanent is replaced if
 // [idempotency.Do] would overrule it.
 //
+// Behind IdempotencyKey, a 4xx that would discard a write becomes 500: see docs/http-middleware.md#denials-after-a-write.
+//
 // The package imports only gin, GORM, the standard library, and the packages idempotency, webhook and verdict.
 package idempotencygin
 

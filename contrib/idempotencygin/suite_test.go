@@ -25,6 +25,11 @@ func TestRouterSuite(t *testing.T) {
 	routersuite.Run(t, start)
 }
 
+func TestErrorHandlerCannotDiscardAWriteSilently(t *testing.T) {
+	t.Parallel()
+	routersuite.RunErrorHandler(t, start)
+}
+
 func start(t *testing.T, app routersuite.App) string {
 	var guards []gin.HandlerFunc
 	for _, guard := range app.Guards {
@@ -116,6 +121,7 @@ type suiteContext struct{ c *gin.Context }
 func (s suiteContext) RequestContext() context.Context { return s.c.Request.Context() }
 func (s suiteContext) OwnContext() context.Context     { return s.c }
 func (s suiteContext) BindJSON(v any) error            { return s.c.ShouldBindJSON(v) }
+func (s suiteContext) Header(name string) string       { return s.c.GetHeader(name) }
 func (s suiteContext) Query(name string) string        { return s.c.Query(name) }
 func (s suiteContext) FormValue(name string) string    { return s.c.PostForm(name) }
 func (s suiteContext) AddHeader(name, value string)    { s.c.Writer.Header().Add(name, value) }

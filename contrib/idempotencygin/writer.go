@@ -82,3 +82,15 @@ func (*responseWriter) Pusher() http.Pusher { return nil }
 func (*responseWriter) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	return nil, nil, fmt.Errorf("idempotencygin: a protected handler cannot hijack the connection: %w", http.ErrNotSupported)
 }
+
+// checkedWriter checks the status with which outer middleware responds to a handler's error.
+type checkedWriter struct {
+	gin.ResponseWriter
+
+	checkStatus func(status int) int
+}
+
+func (w *checkedWriter) WriteHeader(status int) { w.ResponseWriter.WriteHeader(w.checkStatus(status)) }
+
+// Unwrap supports http.ResponseController.
+func (w *checkedWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }

@@ -27,6 +27,9 @@ import (
 // Outer interceptors do not see an ErrSkip or Permanent that [idempotency.Do] has overruled. A panic propagates after the
 // rollback.
 //
+// A client error, such as InvalidArgument or PermissionDenied, must not discard a write, such as a count of wrong PINs. It then
+// becomes Internal, and the log has the remedies. Aborted and Canceled are no client errors, because they ask for a retry.
+//
 // If the client cancels the call, disconnects or reaches its own deadline, a handler that has started gets 30 more seconds,
 // and its response is stored for the retry. Config.HandlerTimeout applies immediately, and so does an outer interceptor's
 // deadline if it is earlier than the client's.

@@ -304,10 +304,13 @@ func TestRowLockIsEnoughAtRepeatableRead(t *testing.T) {
 	}, testdb.MySQL)
 }
 
-func TestDenialThatWouldDiscardAWriteIsRefused(t *testing.T) {
+func TestClientErrorThatWouldDiscardAWriteIsRefused(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		for _, code := range []codes.Code{codes.Unauthenticated, codes.PermissionDenied, codes.ResourceExhausted} {
+		for _, code := range []codes.Code{
+			codes.InvalidArgument, codes.NotFound, codes.AlreadyExists, codes.FailedPrecondition, codes.OutOfRange,
+			codes.Unauthenticated, codes.PermissionDenied, codes.ResourceExhausted,
+		} {
 			s := newShop(t, idempotency.Config{})
 			deny := func(context.Context) (any, error) { return nil, status.Error(code, "wrong PIN") }
 			requireInternal(t, s.serve(s.createThen(deny)).create("k").err)
@@ -317,6 +320,10 @@ func TestDenialThatWouldDiscardAWriteIsRefused(t *testing.T) {
 			withoutWrite := s.serve(func(ctx context.Context, _ any) (any, error) { return deny(ctx) })
 			requireStatus(t, withoutWrite.create("k").err, code, "wrong PIN")
 		}
+
+		s := newShop(t, idempotency.Config{})
+		conflict := func(context.Context) (any, error) { return nil, status.Error(codes.Aborted, "try again") }
+		requireStatus(t, s.serve(s.createThen(conflict)).create("k").err, codes.Aborted, "try again")
 	})
 }
 

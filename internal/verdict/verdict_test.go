@@ -23,7 +23,6 @@ var (
 // resultOf returns the error of a call, by applying the evidence in the documented order.
 func resultOf(e verdict.Evidence, returned error, status int) error {
 	e.Database = postgres.Dialect{}
-	e.Inner = cmp.Or(e.Inner, new(verdict.InnerCalls))
 	if err := cmp.Or(e.CheckAbort(returned), e.CheckIgnoredErrors()); err != nil {
 		return e.Review(err)
 	}
@@ -33,9 +32,6 @@ func resultOf(e verdict.Evidence, returned error, status int) error {
 func TestResultOfAHandler(t *testing.T) {
 	t.Parallel()
 	timedOut := context.DeadlineExceeded
-	skippedAndExecuted := new(verdict.InnerCalls)
-	skippedAndExecuted.RecordSkipped()
-	skippedAndExecuted.RecordExecuted()
 
 	for name, c := range map[string]struct {
 		evidence verdict.Evidence
@@ -63,12 +59,7 @@ func TestResultOfAHandler(t *testing.T) {
 		"skip after a rejection":  {evidence: verdict.Evidence{Rejection: verdict.ErrRefused}, returned: verdict.ErrSkip, want: verdict.ErrRefused, decision: verdict.Retry},
 		"permanent, and rejected": {evidence: verdict.Evidence{Rejection: verdict.ErrRefused}, returned: errPermanent, want: errHandler, decision: verdict.DeadLetter},
 		"skip and a failure":      {returned: errors.Join(verdict.ErrSkip, errHandler), want: errHandler, decision: verdict.Retry},
-		"skip of other events": {
-			evidence: verdict.Evidence{Inner: skippedAndExecuted},
-			returned: verdict.ErrSkip,
-			want:     verdict.ErrSkipDiscardsEvents,
-			decision: verdict.Retry,
-		},
+		"skip of a joined call":   {returned: verdict.JoinedSkip(verdict.ErrSkip), want: verdict.ErrJoinedSkip, decision: verdict.Retry},
 	} {
 		err := resultOf(c.evidence, c.returned, c.status)
 		if !errors.Is(err, c.want) || verdict.Decide(err) != c.decision {

@@ -77,6 +77,9 @@ func TestStrictOrderStopsAtTheFirstUnfinishedEvent(t *testing.T) {
 		defer holdBatchKey(t, db, "held")()
 		for placement, place := range placements {
 			for name, c := range cases {
+				if placement == "nested" && name == "skip" { // A handler must not acknowledge its delivery for one inner event.
+					c.decision = idempotency.Retry
+				}
 				var results []idempotency.BatchResult
 				fixture.RequireNoError(t, place(db, func(tx *gorm.DB) error {
 					results, _ = idempotency.DoBatch(tx, "s", fixture.EventsOf(c.events...), placeOrdersByName,

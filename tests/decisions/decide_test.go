@@ -50,7 +50,6 @@ func TestDecideOnAHandlersError(t *testing.T) {
 	}{
 		{nil, idempotency.Ack},
 		{idempotency.Permanent(nil), idempotency.Ack},
-		{fmt.Errorf("not ours: %w", idempotency.ErrSkip), idempotency.Ack},
 		{fixture.ErrRollback, idempotency.Retry},
 		{truncated, idempotency.Retry},
 		{context.DeadlineExceeded, idempotency.Retry},

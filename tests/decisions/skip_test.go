@@ -3,6 +3,8 @@ package decisions
 import (
 	"errors"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"strings"
 	"testing"
@@ -10,8 +12,11 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
+	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
 // skipOrPlaceOrder skips the events whose ID starts with "skip".
@@ -34,15 +39,84 @@ func stopAtFirstError(ids ...string) func(*gorm.DB) error {
 	}
 }
 
+func skipInBatch(tx *gorm.DB) ([]idempotency.BatchResult, error) {
+	return idempotency.DoBatch(tx, "s", fixture.EventsOf("skip"), func(*gorm.DB, []idempotency.Event) error { return idempotency.ErrSkip })
+}
+
+// ownTransactions are the entry points whose call does not join a transaction.
+var ownTransactions = []string{"Do", "DoBatch", "Handler", "EventID", "IdempotencyKey"}
+
+func TestSkipInTheCallersTransactionIsNoAcknowledgement(t *testing.T) {
+	t.Parallel()
+	skip := func(*gorm.DB) error { return idempotency.ErrSkip }
+	calls := map[string]func(*gorm.DB) error{
+		"Do": stopAtFirstError("a", "skip", "b"),
+		"DoValue": func(tx *gorm.DB) error {
+			_, _, err := idempotency.DoValue(tx, "s", "e", nil, func(tx *gorm.DB) (int, error) { return 0, skip(tx) })
+			return err
+		},
+		"DoBatch": func(tx *gorm.DB) error {
+			results, err := skipInBatch(tx)
+			fixture.AssertDecision(t, results[0].Err, idempotency.Ack) // It is for the acknowledgements after the commit.
+			return err
+		},
+		"Process": func(tx *gorm.DB) error {
+			_, err := webhook.Process(tx, fixture.TrustedSender, webhook.Event{ID: "e"}, skip)
+			return err
+		},
+	}
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		for name, call := range calls {
+			err := db.Transaction(call)
+			response := httptest.NewRecorder()
+			webhook.Error(response, httptest.NewRequest(http.MethodPost, "/", nil), err)
+			if got := idempotency.Decide(err); got != idempotency.Retry || response.Code != http.StatusInternalServerError {
+				t.Errorf("%s: got %s and status %d for %v, want a retry", name, got, response.Code, err)
+			}
+			fixture.AssertError(t, err, idempotency.ErrSkip)
+		}
+	})
+}
+
+func TestInboxRetriesAnInnerSkip(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		logs := &fixture.LogRecorder{}
+		db := fixture.OpenDB(t, fixture.DBOptions{GORM: gorm.Config{Logger: logs}})
+		pool, err := db.DB()
+		fixture.RequireNoError(t, err)
+		fixture.RequireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox()))
+		fixture.RequireNoError(t, fixture.ViaInbox(db, func(in *inbox.Inbox) error {
+			in.Handle("jobs", func(tx *gorm.DB, _ inbox.Message) error { return stopAtFirstError("skip", "a")(tx) })
+			return in.Add(db, inbox.Message{Source: "jobs", ID: "e"})
+		}))
+		fixture.AssertWarnings(t, logs, "continue with the next event")
+	})
+}
+
+// An endpoint responds only for its own event, and rolls nothing else back.
+func TestEndpointInATransactionAcknowledgesItsOwnSkip(t *testing.T) {
+	t.Parallel()
+	fixture.EachOf(t, []string{"Handler", "EventID", "IdempotencyKey"}, func(t *testing.T, enter fixture.EntryPoint) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		fixture.RequireNoError(t, db.Transaction(func(tx *gorm.DB) error { return enter(tx, "skip", skipOrPlaceOrder("skip")) }))
+	})
+}
+
 func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 	t.Parallel()
 	loops := map[string]func(*gorm.DB) error{
 		"plain":          stopAtFirstError("a", "skip", "b"),
+		"skip first":     stopAtFirstError("skip", "a", "b"),
+		"with a reason":  func(tx *gorm.DB) error { return fmt.Errorf("%w: %w", stopAtFirstError("skip")(tx), os.ErrExist) },
+		"batch's error":  func(tx *gorm.DB) error { _, err := skipInBatch(tx); return err },
+		"batch's result": func(tx *gorm.DB) error { results, _ := skipInBatch(tx); return results[0].Err },
 		"in a savepoint": func(tx *gorm.DB) error { return tx.Transaction(stopAtFirstError("a", "skip")) },
 		"collected":      func(tx *gorm.DB) error { return errors.Join(stopAtFirstError("skip")(tx), stopAtFirstError("a")(tx)) },
 		"two levels":     func(tx *gorm.DB) error { return fixture.ViaDo(tx, "middle", stopAtFirstError("a", "skip")) },
 		"batch": func(tx *gorm.DB) error {
-			_, err := idempotency.DoBatch(tx, "s", fixture.EventsOf("skip"), func(*gorm.DB, []idempotency.Event) error { return idempotency.ErrSkip })
+			_, err := skipInBatch(tx)
 			return errors.Join(stopAtFirstError("a")(tx), err)
 		},
 	}
@@ -59,102 +133,19 @@ func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 	})
 }
 
-// fieldErrors is not comparable, like the errors of validation libraries.
-type fieldErrors []string
-
-func (e fieldErrors) Error() string { return strings.Join(e, ", ") }
-
-// The collected error has the form of a skip with a reason.
-func TestInnerSkipDoesNotHideALaterFailure(t *testing.T) {
+func TestSkipWithAnInnerFailureAsItsReasonIsAcknowledged(t *testing.T) {
 	t.Parallel()
-	failWith := func(err error) func(*gorm.DB) error {
-		return func(tx *gorm.DB) error { return fixture.ViaDo(tx, "fails", func(*gorm.DB) error { return err }) }
-	}
-	failingBatch := func(source, id string) func(*gorm.DB) error {
-		return func(tx *gorm.DB) error {
-			_, err := idempotency.DoBatch(tx, source, fixture.EventsOf(id), func(*gorm.DB, []idempotency.Event) error { return fixture.ErrRollback })
-			return err
-		}
-	}
-	failingCalls := map[string]func(*gorm.DB) error{
-		"error":                     failWith(fixture.ErrRollback),
-		"permanent":                 failWith(idempotency.Permanent(fixture.ErrRollback)),
-		"not comparable":            failWith(fieldErrors{"amount"}),
-		"permanent, not comparable": failWith(idempotency.Permanent(fieldErrors{"amount"})),
-		"invalid ID":                stopAtFirstError(""),
-		"batch":                     failingBatch("s", "fails"),
-		"invalid ID in a batch":     failingBatch("s", ""),
-		"invalid source of a batch": failingBatch("", "fails"),
-		"invalid ID of a value": func(tx *gorm.DB) error {
-			_, _, err := idempotency.DoValue(tx, "s", "", nil, func(*gorm.DB) (int, error) { return 0, nil })
-			return err
-		},
-		"followed by an ignored failure": func(tx *gorm.DB) error {
-			defer failWith(os.ErrExist)(tx)
-			return failWith(fixture.ErrRollback)(tx)
-		},
-	}
-	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
-		db := fixture.OpenDB(t, fixture.DBOptions{})
-		for name, fail := range failingCalls {
-			err := enter(db, name, func(tx *gorm.DB) error {
-				fixture.AssertNoError(t, fixture.WriteOrder(tx))
-				return fmt.Errorf("%w; %w", stopAtFirstError("skip")(tx), fail(tx))
-			})
-			if idempotency.Decide(err) == idempotency.Ack || errors.Is(err, idempotency.ErrSkip) {
-				t.Errorf("%s: got %v, want a failure", name, err)
-			}
-		}
-		fixture.AssertOrderCount(t, db, "e", 0)
-	})
-}
-
-func TestSkipAfterAHandledInnerFailureIsAcknowledged(t *testing.T) {
-	t.Parallel()
-	fail := func(tx *gorm.DB) error {
-		return fixture.ViaDo(tx, "fails", func(*gorm.DB) error { return fixture.ErrRollback })
-	}
-	handlers := map[string]func(*gorm.DB) error{
-		"the failure is the reason": func(tx *gorm.DB) error { return fmt.Errorf("%w: %w", idempotency.ErrSkip, fail(tx)) },
-		"an inner skip whose own reason equals the failure": func(tx *gorm.DB) error {
-			_ = fail(tx)
-			return fixture.ViaDo(tx, "skip", func(*gorm.DB) error { return fmt.Errorf("%w: %w", idempotency.ErrSkip, fixture.ErrRollback) })
-		},
-		"an inner skip with another reason": func(tx *gorm.DB) error {
-			_ = fail(tx)
-			return fmt.Errorf("%w: %w", stopAtFirstError("skip")(tx), os.ErrExist)
-		},
-	}
-	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
-		db := fixture.OpenDB(t, fixture.DBOptions{})
-		for name, handler := range handlers {
-			if err := enter(db, name, handler); idempotency.Decide(err) != idempotency.Ack {
-				t.Errorf("%s: got %v, want an acknowledgement", name, err)
-			}
-		}
-	})
-}
-
-// An HTTP handler passes the error of its last, optional step to webhook.Error, which responds with 200.
-func TestResponseToAnInnerSkipCommitsTheHandler(t *testing.T) {
-	t.Parallel()
-	fixture.EachOf(t, []string{"EventID", "IdempotencyKey"}, func(t *testing.T, enter fixture.EntryPoint) {
-		logs := &fixture.LogRecorder{}
-		db := fixture.OpenDB(t, fixture.DBOptions{GORM: gorm.Config{Logger: logs}})
-		for range 2 {
-			fixture.RequireNoError(t, enter(db, "write", func(tx *gorm.DB) error {
-				fixture.AssertNoError(t, fixture.WriteOrder(tx))
-				return stopAtFirstError("skip")(tx)
-			}))
-		}
-		fixture.AssertOrderCount(t, db, "e", 1)
-		fixture.AssertWarnings(t, logs, "returned ErrSkip after an inner call did")
+	fixture.EachOf(t, ownTransactions, func(t *testing.T, enter fixture.EntryPoint) {
+		err := enter(fixture.OpenDB(t, fixture.DBOptions{}), "e", func(tx *gorm.DB) error {
+			return fmt.Errorf("%w: %w", idempotency.ErrSkip, fixture.ViaDo(tx, "fails", func(*gorm.DB) error { return fixture.ErrRollback }))
+		})
+		fixture.AssertDecision(t, err, idempotency.Ack)
 	})
 }
 
 func TestSkipIsAcknowledgedAndStoresNothing(t *testing.T) {
 	t.Parallel()
-	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
+	fixture.EachOf(t, ownTransactions, func(t *testing.T, enter fixture.EntryPoint) {
 		db := fixture.OpenDB(t, fixture.DBOptions{})
 		withReason := fmt.Errorf("%w: %w", idempotency.ErrSkip, errors.New("test mode"))
 		for _, skip := range []error{fmt.Errorf("not ours: %w", idempotency.ErrSkip), withReason, fmt.Errorf("order: %w", withReason)} {
@@ -189,18 +180,6 @@ func TestSkipOfTheHandlerItselfIsAcknowledged(t *testing.T) {
 		}))
 		fixture.AssertOrderCount(t, db, "e", 2)
 		fixture.AssertWarnings(t, logs)
-	})
-}
-
-func TestInnerSkipThatDiscardsNothingIsLoggedOnce(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		logs := &fixture.LogRecorder{}
-		db := fixture.OpenDB(t, fixture.DBOptions{GORM: gorm.Config{Logger: logs}})
-		fixture.RequireNoError(t, stopAtFirstError("replayed")(db))
-		fixture.AssertError(t, fixture.ViaDo(db, "first", stopAtFirstError("skip", "a")), idempotency.ErrSkip)
-		fixture.AssertError(t, fixture.ViaDo(db, "second", stopAtFirstError("replayed", "skip")), idempotency.ErrSkip)
-		fixture.AssertWarnings(t, logs, "returned ErrSkip after an inner call did")
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/tests/fixture"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -96,6 +97,17 @@ func TestEventIsNotStoredWithoutTheHeaderOfItsEarlierID(t *testing.T) {
 	})
 }
 
+// GitHub does not retry, so the list is the event's only trace.
+func TestEventWithAnUnnamedQueryIsListedAsFailed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		r := signed(t, "github", "/hook?team=x", "{}", "X-GitHub-Delivery", "1")
+		requireStatus(t, serve(a.Webhook(webhook.GitHub(secret), storeEvent), r), http.StatusInternalServerError)
+		fixture.AwaitFailureRows(t, a.db, "source = 'github' AND event_id = '1' AND reason LIKE 'Sender.Keep is nil%'", 1)
+	})
+}
+
 func TestDuplicateInTheQueryIsRecognizedAfterKeepHasChanged(t *testing.T) {
 	eachEntryPoint(t, setup{}, func(t *testing.T, a *app, enter entryPoint) {
 		sender := querySender()
@@ -148,5 +160,6 @@ func TestUnstoredValueIsNeitherAnIDNorAnOrderingKey(t *testing.T) {
 		r := signed(t, "github", "/", "{}", "X-GitHub-Delivery", "1", "X-Tenant", "acme")
 		requireStatus(t, serve(a.Webhook(sender, storeEvent), r), http.StatusInternalServerError)
 		requireContains(t, a.onlyDeadLetter().LastError, "add it to webhook.Sender.Keep")
+		fixture.AssertListedFailures(t, a.db) // The dead letter is its record.
 	})
 }

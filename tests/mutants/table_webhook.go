@@ -150,10 +150,10 @@ var webhookMutants = []mutant{
 	{
 		name:  "handshake-carries-an-event",
 		file:  "webhook/event_id.go",
-		old:   "\treduceToHandshake(r)\n",
-		new:   "",
+		old:   "len(body) == 0 && h.sender.Handshake(r)",
+		new:   "h.sender.Handshake(r)",
 		pkg:   "tests/webhook",
-		tests: []string{"TestUnsignedQueryCannotCarryAnEvent"},
+		tests: []string{"TestOnlyDeclaredHandshakesBypassVerification"},
 	},
 	{
 		name:  "failed-verifier-counts-as-verified",

@@ -46,6 +46,10 @@ func TestDenialThatWouldDiscardAWriteIsRefused(t *testing.T) {
 		"429":      withStatus(http.StatusTooManyRequests),
 		"gRPC-Web": withRPC("grpc-web", frame(0x80, "grpc-status:16")),
 		"Connect":  withRPC("connect+json", frame(2, `{"error":{"code":"permission_denied"}}`)),
+
+		"gRPC-Web's InvalidArgument": withRPC("grpc-web", frame(0x80, "grpc-status:3")),
+		"Connect's not_found":        withRPC("connect+json", frame(2, `{"error":{"code":"not_found"}}`)),
+		"another router's 400":       func(w http.ResponseWriter, _ *http.Request) { webhook.Rollback(w, http.StatusBadRequest) },
 	}
 	writes := map[string]func(*gorm.DB) error{
 		"Create":           countGuess,

@@ -82,13 +82,6 @@ func TestEventIDCommitsOnly2xx(t *testing.T) {
 				t.Errorf("request %d: got body %q, want %q", i, w.Body, "yes, to "+c.body)
 			}
 		}
-		for _, method := range []string{http.MethodGet, http.MethodHead} {
-			w := httptest.NewRecorder()
-			handler.ServeHTTP(w, httptest.NewRequest(method, "/?challenge=1", http.NoBody))
-			if w.Code != http.StatusOK {
-				t.Errorf("%s challenge: got status %d, want 200", method, w.Code)
-			}
-		}
 		requireAmounts(t, db, 204)
 	})
 }

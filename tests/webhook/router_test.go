@@ -84,7 +84,7 @@ func TestLogNamesOnlyAStatusThatTheMiddlewareSends(t *testing.T) {
 
 func TestRollback(t *testing.T) {
 	t.Parallel()
-	const routerStatus = http.StatusTeapot
+	const routerStatus = http.StatusRequestTimeout // Unlike a client error, it may discard a write.
 	tests := map[string]struct {
 		written    int
 		wantStatus int
@@ -93,7 +93,7 @@ func TestRollback(t *testing.T) {
 	}{
 		"no response":    {wantStatus: routerStatus, wantHeader: "set"},
 		"success":        {written: http.StatusCreated, wantStatus: routerStatus},
-		"error response": {written: http.StatusNotFound, wantStatus: http.StatusNotFound, wantHeader: "set", wantBody: "body"},
+		"error response": {written: http.StatusTooEarly, wantStatus: http.StatusTooEarly, wantHeader: "set", wantBody: "body"},
 	}
 	testdb.Each(t, func(t *testing.T) {
 		db := open(t)

@@ -91,7 +91,8 @@ func TestRPCsWithoutAStatusRollBack(t *testing.T) {
 			status, want int
 		}{
 			{kind: "grpc", body: frame(0, "message"), status: 200, want: 500},
-			{kind: "grpc", body: "not found", status: 404, want: 404},
+			{kind: "grpc", body: "bad gateway", status: 502, want: 502},
+			{kind: "grpc", body: "not found", status: 404, want: 500},
 			{kind: "grpc-web", body: frame(0x80, "grpc-status: 0")[:9], status: 200, want: 500},
 			{kind: "grpc-web", body: frame(0x81, "unknown compression"), status: 200, want: 500},
 			{kind: "grpc-web-text", body: "not base64", status: 200, want: 500},

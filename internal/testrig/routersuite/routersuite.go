@@ -92,6 +92,7 @@ type Context interface { //nolint:interfacebloat // It covers what handlers do w
 	OwnContext() context.Context
 
 	BindJSON(v any) error
+	Header(name string) string
 	Query(name string) string
 	FormValue(name string) string
 	FormFile(name string) (io.ReadCloser, error)
