@@ -23,6 +23,18 @@ func TestDefaultScheduleLastsTwoAndAHalfDays(t *testing.T) {
 	}
 }
 
+func TestDefaultScheduleOfAnExternalCallLastsLessThanADay(t *testing.T) {
+	t.Parallel()
+	attempts := Config{}.attemptLimits()[external]
+	total := time.Duration(attempts+maxPauses)*defaultTimeout*3/2 + maxPauses*longestPauseDelay
+	for attempt := 1; attempt < attempts; attempt++ {
+		total += defaultBackoff(attempt)
+	}
+	if total >= 23*time.Hour {
+		t.Errorf("the attempts can take %v, which leaves no time to wait for a worker", total)
+	}
+}
+
 func TestBackoffCannotStopAWorker(t *testing.T) {
 	t.Parallel()
 	panicking := Config{Backoff: func(int) time.Duration { panic("no schedule") }}

@@ -31,7 +31,7 @@ type simulation struct {
 }
 
 func simulate(limits workerLimits, sources ...string) *simulation {
-	s := &simulation{scheduler: newScheduler(limits, simulatedMaxAttempts), table: make(dueBySource)}
+	s := &simulation{scheduler: newScheduler(limits, attemptLimits{simulatedMaxAttempts, simulatedMaxAttempts}), table: make(dueBySource)}
 	for _, source := range sources {
 		s.addSource(source, kindOf(source))
 	}

@@ -22,6 +22,9 @@ type RetentionPolicy struct {
 // horizonMargin is how long a webhook's key outlives the last possible resend by default.
 const horizonMargin = 24 * time.Hour
 
+// LongestResendHorizon is how long the provider of any preset can resend an event.
+const LongestResendHorizon = 90 * 24 * time.Hour
+
 // OfNewKeys returns how long new keys of a source are kept. horizon is that of a webhook's provider, or zero. It extends
 // only the default retention.
 func (p RetentionPolicy) OfNewKeys(source string, horizon time.Duration) time.Duration {

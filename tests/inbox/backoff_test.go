@@ -1,6 +1,7 @@
 package inbox_test
 
 import (
+	"context"
 	"math"
 	"math/rand/v2"
 	"os"
@@ -114,4 +115,37 @@ func TestNewCallsBackoffOnceForEachRetry(t *testing.T) {
 		return time.Second
 	}}})
 	requireList(t, "attempts", &attempts, 1, 2, 3)
+}
+
+func TestDefaultRetriesOfAnExternalCallEndWithinADay(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for name, c := range map[string]struct {
+			config                  inbox.Config
+			wantCalls, wantHandlers int
+		}{
+			"default":     {wantCalls: 18, wantHandlers: 25},
+			"MaxAttempts": {config: inbox.Config{MaxAttempts: 20}, wantCalls: 20, wantHandlers: 20},
+			"Backoff":     {config: inbox.Config{Backoff: constantBackoff(time.Minute)}, wantCalls: 25, wantHandlers: 25},
+		} {
+			a := newApp(t, setup{})
+			var err error
+			a.Inbox, err = inbox.New(a.db, c.config)
+			requireNoError(t, err)
+			var calls, handlers list[int]
+			a.HandleExternal("charges", func(_ context.Context, _ string, m inbox.Message) (func(*gorm.DB) error, error) {
+				calls.add(m.Attempt)
+				return func(*gorm.DB) error { return errHandler }, nil
+			})
+			a.Handle(jobs, func(_ *gorm.DB, m inbox.Message) error {
+				handlers.add(m.Attempt)
+				return errHandler
+			})
+			requireNoError(t, a.Add(a.db, inbox.Message{Source: "charges", ID: "a"}))
+			a.add("a")
+			a.drain()
+			requireEqual(t, name+": calls", len(calls.all()), c.wantCalls)
+			requireEqual(t, name+": attempts of the handler", len(handlers.all()), c.wantHandlers)
+		}
+	})
 }
