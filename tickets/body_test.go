@@ -29,3 +29,16 @@ func TestPageShowsNestedJSONInFull(t *testing.T) {
 		}
 	})
 }
+
+func TestListPreviewsTextInAnyScript(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := open(t)
+		execSQL(t, db, testsql.InsertKeys(t,
+			testsql.Key{Source: "api", EventID: "short", ClaimedAt: longAgo, Status: 200, Body: "Принято"},
+			testsql.Key{Source: "api", EventID: "cut in a character", ClaimedAt: longAgo, Status: 200, Body: "é" + strings.Repeat("受理", 100)},
+			testsql.Key{Source: "api", EventID: "binary", ClaimedAt: longAgo, Status: 200, Body: "\x1f\x8b\x08compressed"},
+		))
+		newTab(t, tickets.Handler(db)).open("?source=api").shows("200 Принято", "200 é受理").lacks("compressed", "\uFFFD")
+	})
+}

@@ -29,3 +29,13 @@ func newBody(content []byte) body {
 	}
 	return body{Text: sanitize.Text(strings.ToValidUTF8(string(shown), "")), OmittedBytes: omitted}
 }
+
+// preview returns the text with which a body begins, or "" if the body is binary. The prefix may end inside a character.
+func preview(prefix []byte) string {
+	text := strings.ToValidUTF8(string(prefix), "")
+	rest, isValid := strings.CutPrefix(string(prefix), text)
+	if !isValid || utf8.FullRuneInString(rest) {
+		return ""
+	}
+	return text
+}

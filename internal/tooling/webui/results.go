@@ -6,7 +6,6 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
 
@@ -102,10 +101,7 @@ func keyRows(keys []store.KeySummary) []row {
 	for _, key := range keys {
 		r := row{Key: key.Key, At: key.ClaimedAt}
 		r.Summary, r.Tone = describeStatus(key.Complete, key.Status)
-		startsWithASCII := len(key.BodyPrefix) > 0 && key.BodyPrefix[0] < utf8.RuneSelf
-		if startsWithASCII {
-			r.Summary += " " + strings.ToValidUTF8(string(key.BodyPrefix), "")
-		}
+		r.Summary = strings.TrimSpace(r.Summary + " " + preview(key.BodyPrefix))
 		rows = append(rows, r)
 	}
 	return rows
