@@ -27,6 +27,9 @@ import (
 var (
 	allEnabled  = tickets.Options{AllowActions: true, ShowPayloads: true}
 	noneEnabled = tickets.Options{}
+
+	// onlyActions is the mount of docs/operations.md, which hides errors.
+	onlyActions = tickets.Options{AllowActions: true}
 )
 
 // incident is an application with an inbox, whose handlers fail until they are fixed.
@@ -96,6 +99,24 @@ func (i *incident) ui(options tickets.Options) http.Handler {
 func (i *incident) kill(source, errorText string, ids ...string) {
 	i.t.Helper()
 	i.deliver(source, idempotency.Permanent(errors.New(errorText)), ids...)
+}
+
+// queue adds messages that have had no attempt.
+func (i *incident) queue(source string, ids ...string) {
+	i.t.Helper()
+	for _, id := range ids {
+		i.check(i.inbox.Add(i.db, inbox.Message{Source: source, ID: id}))
+	}
+}
+
+// cancel adds cancelled messages.
+func (i *incident) cancel(source string, ids ...string) {
+	i.t.Helper()
+	i.queue(source, ids...)
+	for _, id := range ids {
+		_, err := i.inbox.Cancel(i.t.Context(), inbox.Filter{Source: source, ID: id})
+		i.check(err)
+	}
 }
 
 // deliver adds messages whose first attempts fail.

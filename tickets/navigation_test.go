@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 )
@@ -62,5 +63,21 @@ func TestFormKeepsNoHiddenGroup(t *testing.T) {
 		form := b.open("?dead").click("no customer").lists("sh-2", "sh-3").form()
 		form.Set("source", "github")
 		b.open("?"+form.Encode()).lists("gh-1 77", "gh-2 77")
+	})
+}
+
+func TestSearchCountsAllMessages(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.queue("shopify", "original")
+		i.copyDeadLetter(79)
+		b := newTab(t, i.ui(onlyActions))
+		for range 2 { // The second time, they are dead letters.
+			b.open("?source=shopify").shows("Showing 5 of 80").lacks("+")
+			b.search("copy").shows("Showing 50 of 79").lacks("+")
+			_, err := i.inbox.Cancel(t.Context(), inbox.Filter{Source: "shopify"})
+			i.check(err)
+		}
 	})
 }

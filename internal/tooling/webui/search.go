@@ -111,24 +111,20 @@ func (p *page) listMessages(ctx context.Context) error {
 			return err
 		}
 	}
-	limit := p.previewSize() + 1
-	dead, err := p.triage.List(ctx, p.searchFilter(deadView).Selection, triage.Cursor{}, limit)
+	dead, err := p.triage.List(ctx, p.searchFilter(deadView).Selection, triage.Cursor{}, queryLimit)
 	if err != nil {
 		return err
 	}
-	pending, err := p.triage.ListPending(ctx, p.searchFilter(pendingView).Selection, limit)
+	pending, err := p.triage.ListPending(ctx, p.searchFilter(pendingView).Selection, queryLimit)
 	if err != nil {
 		return err
 	}
-	pending.Events = pending.Events[:min(len(pending.Events), limit)]
-	for _, m := range slices.Concat(dead.Events, pending.Events) {
-		if !slices.ContainsFunc(found, m.IsSame) {
-			found = append(found, m)
-		}
-	}
-	p.SkippedMessages = dead.Partial || pending.Partial && len(pending.Events) < limit
-	p.Messages = newResults(p.withoutExact(p.eventRows(found)), p.previewSize())
-	p.Messages.isLowerBound = p.SkippedMessages || len(dead.Events) == limit || len(pending.Events) == limit
+	listed := slices.Concat(dead.Events, pending.Events[:min(len(pending.Events), queryLimit)])
+	isCapped := len(listed) >= queryLimit
+	listed = slices.DeleteFunc(listed, func(m triage.Event) bool { return slices.ContainsFunc(found, m.IsSame) })
+	p.SkippedMessages = !isCapped && (dead.Partial || pending.Partial)
+	p.Messages = newResults(p.withoutExact(p.eventRows(slices.Concat(found, listed))), p.previewSize())
+	p.Messages.isLowerBound = isCapped || p.SkippedMessages
 	return nil
 }
 
