@@ -57,6 +57,25 @@ func TestPageOfADiscardedEventDoesNotShowItsTwin(t *testing.T) {
 	})
 }
 
+func TestTypedSpaceIsKeptIfAnIDHasIt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("github", "bug", "tw", "tw ")
+		i.kill("shopify", "bug", "tw")
+		i.addKeys("key", " key")
+		i.addFailures("lost", "lost ")
+		b := newTab(t, i.ui(onlyActions))
+		b.search("tw ").lists().shows(`"tw "`, "Dead letter.")
+		b.search(" key").lists().shows(`" key"`, "Processed")
+		b.open("?event=tw+").lists().shows(`"tw "`)
+		b.open("?failed&id=lost+").lists(`"lost "`)
+		b.open("?dead&id=tw+&source=shopify").lists("tw")
+		b.open("?dead&id=tw+").lists(`"tw "`).click("Discard all matching").confirm().lists()
+		i.wantDead("tw", "tw")
+	})
+}
+
 func TestSearchFindsSubstringsBesidePrefixes(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -81,7 +81,7 @@ func TestSearchFormSelectsOnlyAChosenSource(t *testing.T) {
 	})
 }
 
-// A search ignores the white space around an ID. The address of an event does not.
+// A search ignores the white space around an ID, unless an event has it. The address of an event never does.
 func TestEventIDWithWhiteSpace(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

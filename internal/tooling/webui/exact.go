@@ -5,41 +5,55 @@ import (
 	"slices"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
-// listExact lists the events that have exactly the requested ID, whatever their state and age.
-func (p *page) listExact(ctx context.Context) error {
-	sources, err := p.sourcesOfID(ctx)
-	if err != nil {
-		return err
+// keepTypedSpace restores the white space around the requested ID, if an event has exactly the text that was typed.
+func (p *page) keepTypedSpace(ctx context.Context, typed string) error {
+	if typed == sanitize.Trim(typed) {
+		return nil
 	}
-	for _, source := range sources[:min(len(sources), pageSize)] { // Any others remain among the partial matches.
-		record, err := p.triage.Load(ctx, store.Key{Source: source, EventID: p.ID})
-		if err != nil {
-			return err
-		}
-		p.Exact = append(p.Exact, p.recordRows(record)...)
+	rows, err := p.exactRows(ctx, typed)
+	if len(rows) > 0 {
+		p.ID = typed
 	}
-	return nil
+	return err
 }
 
-// sourcesOfID returns the sources in which the requested ID may exist. See Triage.Load for the order of the queries.
-func (p *page) sourcesOfID(ctx context.Context) ([]string, error) {
+// exactRows lists the events that have exactly an ID, whatever their state and age.
+func (p *page) exactRows(ctx context.Context, id string) ([]row, error) {
+	sources, err := p.sourcesOfID(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	var rows []row
+	for _, source := range sources[:min(len(sources), pageSize)] { // Any others remain among the partial matches.
+		record, err := p.triage.Load(ctx, store.Key{Source: source, EventID: id})
+		if err != nil {
+			return nil, err
+		}
+		rows = append(rows, p.recordRows(record)...)
+	}
+	return rows, nil
+}
+
+// sourcesOfID returns the sources in which an ID may exist. See Triage.Load for the order of the queries.
+func (p *page) sourcesOfID(ctx context.Context, id string) ([]string, error) {
 	if p.Source != "" {
 		return []string{p.Source}, nil
 	}
-	messages, err := p.triage.FindMessages(ctx, store.Key{EventID: p.ID})
+	messages, err := p.triage.FindMessages(ctx, store.Key{EventID: id})
 	if err != nil {
 		return nil, err
 	}
-	failures, err := p.triage.FindFailures(ctx, store.Key{EventID: p.ID})
+	failures, err := p.triage.FindFailures(ctx, store.Key{EventID: id})
 	if err != nil {
 		return nil, err
 	}
-	sources, err := p.triage.Admin.SourcesOf(ctx, p.ID, p.sources)
+	sources, err := p.triage.Admin.SourcesOf(ctx, id, p.sources)
 	for _, unresolved := range slices.Concat(messages, failures) {
-		if unresolved.Key.EventID == p.ID {
+		if unresolved.Key.EventID == id {
 			sources = append(sources, unresolved.Key.Source)
 		}
 	}
@@ -62,7 +76,7 @@ func (p *page) recordRows(record triage.Record) []row {
 	return append(rows, p.eventRows(record.Unresolved())...)
 }
 
-// withoutExact removes the events that listExact has listed.
+// withoutExact removes the events that are in p.Exact.
 func (p *page) withoutExact(rows []row) []row {
 	return slices.DeleteFunc(rows, func(r row) bool {
 		return slices.ContainsFunc(p.Exact, func(exact row) bool { return exact.Key == r.Key })

@@ -16,9 +16,12 @@ func parameter(query url.Values, name string) string {
 	return strings.ToValidUTF8(strings.ReplaceAll(query.Get(name), "\x00", replacement), replacement)
 }
 
-// searchText returns the ID that a parameter searches for. It is often pasted, with white space or as a page displays it.
-func searchText(query url.Values, name string) string {
-	return sanitize.ParseName(sanitize.Trim(parameter(query, name)))
+// typedID returns the text that a URL searches for. An event without a source does not identify a key, so it is a search too.
+func typedID(query url.Values) string {
+	if query.Has("event") && query.Get("source") == "" {
+		return parameter(query, "event")
+	}
+	return parameter(query, "id")
 }
 
 // searchURL returns the URL of a search for an ID in all sources.

@@ -22,7 +22,9 @@ func (p *page) search(ctx context.Context, before store.Cursor) error {
 	p.IsOlderPage = !before.IsZero()
 	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: before, Limit: queryLimit}
 	if p.ID != "" {
-		if err := p.listExact(ctx); err != nil {
+		var err error
+		p.Exact, err = p.exactRows(ctx, p.ID)
+		if err != nil {
 			return err
 		}
 	}
