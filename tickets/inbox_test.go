@@ -44,7 +44,7 @@ func TestListsAreGroupedAndFiltered(t *testing.T) {
 			{target: "/?dead&since=2026-01-02T03:05&until=&error=&id=&source=", want: []string{">4 dead letters<"}, notWant: []string{"sh-1"}},
 			{target: link(t, h, "/?dead", "Count", "no customer"), want: []string{">2 dead letters<", "sh-2", "Show all errors"}, notWant: []string{"sh-1"}},
 			{target: "/?dead&error=nothing", want: []string{"No dead letters match"}},
-			{target: "/?dead&source=GitHub", want: []string{"Unknown source", "Did you mean"}},
+			{target: "/?dead&source=GitHub", want: []string{"stored for the source", "Did you mean"}},
 			{target: "/?pending", want: []string{">1 pending message<", "1 failing", "sh-waiting", "gateway timeout"}, notWant: []string{"sh-1"}},
 			{target: "/?failed", want: []string{">3 unresolved failures<", `"count">2<`, `"count">1<`}, notWant: []string{"sh-1"}},
 			{target: "/?failed&error=DECLINED", want: []string{">2 unresolved failures<"}, notWant: []string{"evt_3"}},
@@ -65,10 +65,10 @@ func TestSearchFindsMessages(t *testing.T) {
 			{target: "/?id=fresh", want: []string{"Pending.", "<dt>Attempts</dt><dd>0<"}, notWant: []string{"Last error", "idempotency retry"}},
 			{target: "/?event=fresh&source=unhandled+", want: []string{"Pending."}},
 			{target: "/?event=sh-2&source=shopify", want: []string{"no customer\nsecond line"}},
-			{target: "/?event=gh-1&source=github", want: []string{"Not found."}, notWant: []string{"Unknown source"}},
+			{target: "/?event=gh-1&source=github", want: []string{"Not found."}, notWant: []string{"stored for the source"}},
 			{target: "/?id=sh-", want: []string{">4 total<", ">dead letter<", ">pending<"}},
-			{target: "/?source=github", want: []string{"gh-1", "gh-2"}, notWant: []string{"Unknown source", "sh-1"}},
-			{target: "/?source=github&id=nothing", want: []string{"No events match"}, notWant: []string{"Unknown source"}},
+			{target: "/?source=github", want: []string{"gh-1", "gh-2"}, notWant: []string{"stored for the source", "sh-1"}},
+			{target: "/?source=github&id=nothing", want: []string{"No events match"}, notWant: []string{"stored for the source"}},
 		})
 	})
 }

@@ -75,7 +75,7 @@ func TestTotals(t *testing.T) {
 				{target: "/?id=evt_99", want: []string{"Exactly this ID", ">20 total<"}},
 				{target: "/?failed&source=few", want: []string{">50 unresolved failures<"}, notWant: []string{"Next page"}},
 				{target: "/?failed&source=many", want: []string{">1,001 unresolved failures<", "Next page"}},
-				{target: "/?source=old&id=nothing", want: []string{"No events match"}, notWant: []string{"Unknown source"}},
+				{target: "/?source=old&id=nothing", want: []string{"No events match"}, notWant: []string{"stored for the source"}},
 			})
 		})
 	})

@@ -126,7 +126,10 @@ func TestEmptiedSourceIsNotUnknown(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
 		b.open("?dead&source=github").click("Discard all matching").confirm()
-		b.shows("Discarded 2 messages", "No dead letters match").lacks("Unknown source")
+		b.shows("Discarded 2 messages", "No dead letters match")
+		b.open("?source=github").shows("No events found").lacks("Unknown source")
+		b.open("?source=github&event=gh-1+77").shows("Not found").lacks("Unknown source")
+		b.open("?dead&source=github").shows("No dead letters match").lacks("Unknown source")
 		b.click("Clear filters").lacks("Discarded")
 	})
 }
@@ -138,8 +141,8 @@ func TestDeletedEventIsNotReportedAsNeverProcessed(t *testing.T) {
 		i.kill("github", "bug", "letter")
 		i.addFailures("failure")
 		b := newTab(t, i.ui(allEnabled))
-		b.search("letter").click("Discard").confirm().shows("Discarded 1 message").lacks("Not found", "Unknown source")
-		b.search("failure").click("Dismiss").confirm().shows("Dismissed 1 failure").lacks("Not found", "Unknown source")
+		b.search("letter").click("Discard").confirm().shows("Discarded 1 message").lacks("Not found", "stored for the source")
+		b.search("failure").click("Dismiss").confirm().shows("Dismissed 1 failure").lacks("Not found", "stored for the source")
 	})
 }
 

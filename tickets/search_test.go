@@ -46,16 +46,16 @@ func TestSources(t *testing.T) {
 		execSQL(t, db, testsql.InsertFailures(t, failure))
 		checkPages(t, tickets.Handler(db), []pageCheck{
 			{target: "/?source=stripe", want: []string{`<option value="slack">`}},
-			{target: "/?source=slack", want: []string{"Ev1"}, notWant: []string{"Unknown source"}},
-			{target: "/?source=+stripe%0A", want: []string{"Unknown source", `Did you mean <a href="?source=stripe">`}},
+			{target: "/?source=slack", want: []string{"Ev1"}, notWant: []string{"stored for the source"}},
+			{target: "/?source=+stripe%0A", want: []string{"stored for the source", `Did you mean <a href="?source=stripe">`}},
 			{
 				target: "/?source=Stripe&id=evt_1",
-				want:   []string{"Unknown source", `Did you mean <a href="?id=evt_1&amp;source=stripe">`, `<option value="Stripe" selected>`},
+				want:   []string{"stored for the source", `Did you mean <a href="?id=evt_1&amp;source=stripe">`, `<option value="Stripe" selected>`},
 			},
 			{target: "/?source=Stripe&event=evt_1", want: []string{`Did you mean <a href="?event=evt_1&amp;source=stripe">`}},
 			{
 				target:  "/?failed&source=%3Cb%3E",
-				want:    []string{"Unknown source", `<a href="?failed=&amp;source=slack">`},
+				want:    []string{"stored for the source", "No unresolved failures match"},
 				notWant: []string{"Did you mean", "<b>"},
 			},
 		})

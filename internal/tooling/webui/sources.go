@@ -12,27 +12,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-// maxSourceLinks is the number of sources that the notice about an unknown source lists.
-const maxSourceLinks = 20
-
-// unknownSource describes a requested source that has no keys, failures or messages, and is not configured.
-type unknownSource struct {
-	Name string
-
-	// Similar is a known source whose name differs only in case or in the white space around it, or nil.
-	Similar *sourceLink
-
-	// Known has the first known sources, and Omitted is the number of the others.
-	Known   []sourceLink
-	Omitted int64
-
-	AllSourcesURL string
-}
-
-// sourceLink repeats the current request for a different source.
-type sourceLink struct {
-	Name string
-	URL  string
+// emptySource describes a requested source that has no keys, failures or messages, and is not configured. Nothing tells a
+// mistyped name from a source whose last event is gone.
+type emptySource struct {
+	// Similar is a known source whose name differs only in case or in the white space around it, if there is one.
+	// SimilarURL repeats the request for that source.
+	Similar    string
+	SimilarURL string
 }
 
 // loadSources collects the sources that are configured, or have keys, failures or messages.
@@ -58,7 +44,7 @@ func (p *page) SourceOptions() []string {
 	return slices.Insert(slices.Clone(p.sources), position, p.Source)
 }
 
-// checkSource sets UnknownSource if that explains why a request found nothing.
+// checkSource sets EmptySource if that explains why a request found nothing.
 func (p *page) checkSource(ctx context.Context, query url.Values) error {
 	followsAction := p.Result != nil // That may have deleted the source's last events.
 	if p.Source == "" || followsAction || slices.Contains(p.sources, p.Source) {
@@ -67,29 +53,15 @@ func (p *page) checkSource(ctx context.Context, query url.Values) error {
 
 	// The list of sources is bounded, so it does not prove that a source is unknown.
 	inUse, err := p.triage.HasEvents(ctx, p.Source)
-	if err == nil && !inUse {
-		p.UnknownSource = newUnknownSource(p.Source, p.sources, query)
+	if err != nil || inUse {
+		return err
 	}
-	return err
-}
-
-func newUnknownSource(name string, known []string, query url.Values) *unknownSource {
-	linkTo := func(source string) sourceLink {
-		changed := maps.Clone(query)
-		changed.Set("source", source)
-		return sourceLink{Name: source, URL: "?" + changed.Encode()}
-	}
-	unknown := &unknownSource{Name: name, AllSourcesURL: linkTo("").URL}
-	for _, source := range known {
-		link := linkTo(source)
-		if strings.EqualFold(sanitize.Trim(source), sanitize.Trim(name)) {
-			unknown.Similar = &link
-		}
-		if len(unknown.Known) < maxSourceLinks {
-			unknown.Known = append(unknown.Known, link)
-		} else {
-			unknown.Omitted++
+	p.EmptySource = &emptySource{}
+	for _, source := range p.sources {
+		if strings.EqualFold(sanitize.Trim(source), sanitize.Trim(p.Source)) {
+			query.Set("source", source)
+			p.EmptySource = &emptySource{Similar: source, SimilarURL: "?" + query.Encode()}
 		}
 	}
-	return unknown
+	return nil
 }
