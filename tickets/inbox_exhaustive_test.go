@@ -55,3 +55,38 @@ func TestHeldMessagesHideNoFailure(t *testing.T) {
 		})
 	})
 }
+
+func TestLongPendingListReportsItsLimitIfErrorsAreHidden(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.queue("shopify", "original")
+		i.copyDeadLetter(10_298)
+		i.queue("shopify", "due-last")
+		b := newTab(t, i.ui(onlyActions))
+		b.open("?pending").shows("10,300 pending messages", "Show the first 10,000").lacks("Show all", "The groups")
+		b.open("?source=shopify").shows("Showing 5 of 1,000+")
+
+		// This list has no next page, so only a count can reach the message.
+		b.open("?pending&id=last").shows("The search stopped").lacks("At least 0", "Cancel all")
+		b.click("Count all matches to cancel").confirm().shows("Cancelled 1 message")
+		i.wantDead("due-last")
+
+		execSQL(t, i.db, `UPDATE idempotency_keys_inbox SET ordering_key = 'busy', ordering_position = 1,
+			run_at = '2100-01-01 00:00:00.000000', held_until = '2100-01-01 00:00:00.000000' WHERE run_at IS NOT NULL`)
+		b.open("?pending").shows("10,000+ held back")
+	})
+}
+
+func TestStoppedSearchWithoutAMatchOffersNoAction(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("github", "bug", "a-original")
+		i.copyDeadLetter(triage.MaxScanned + 10)
+		b := newTab(t, i.ui(onlyActions))
+		b.open("?dead&id=origin").shows("The search stopped").lacks("At least 0", "Retry", "Discard")
+		b.click("Search older events").lists("a-original").shows("At least 1 dead letter")
+		b.click("Discard all matching").lacks("at least 0").click("Count all").confirm().shows("Discarded 1 message")
+	})
+}

@@ -31,7 +31,10 @@ type listing struct {
 	Failing        int64
 	MayOmitFailing bool
 
-	// Held is the number of messages that are held back. It is a lower bound if the groups are partial.
+	// Partial is set if Found, Held and Groups cover only the events that a bounded search has read.
+	Partial bool
+
+	// Held is the number of messages that are held back.
 	Held int64
 
 	hasOrderingKeys bool
@@ -51,9 +54,6 @@ type groupList struct {
 
 	// Omitted is the number of smaller groups.
 	Omitted int64
-
-	// Partial is set if the groups cover only the events that a bounded search has read.
-	Partial bool
 
 	// TextOmitted is set if a failure was stored without the text of its error.
 	TextOmitted bool
@@ -193,7 +193,8 @@ func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
 	return &listing{
 		Rows:           p.eventRows(found.Events),
 		StoppedEarly:   found.Partial,
-		Count:          summary.Total(),
+		Partial:        summary.Partial,
+		Count:          max(summary.Total(), int64(len(found.Events))), // An older page can reach beyond the summary.
 		IsLowerBound:   summary.Partial,
 		Failing:        summary.Failing,
 		Held:           countHeld(summary),
@@ -221,7 +222,7 @@ func (p *page) newGroupList(summary triage.Summary) groupList {
 		return groupList{}
 	}
 	shown := summary.Groups[:min(len(summary.Groups), maxGroups)]
-	list := groupList{Omitted: int64(len(summary.Groups) - len(shown)), Partial: summary.Partial}
+	list := groupList{Omitted: int64(len(summary.Groups) - len(shown))}
 	for _, group := range shown {
 		narrowed := p.Filter.WithGroup(group.ID)
 		if !summary.Partial {
