@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"errors"
+	"strings"
 	"time"
 )
 
@@ -83,6 +84,15 @@ const (
 	CancelReason = "cancelled by an operator"
 	CancelPrefix = CancelReason + PreviousErrorLabel
 )
+
+// AttemptError returns the text to store for an attempt's error. Only that text marks a message as cancelled, so a handler
+// must not be able to produce it, for example by passing on the response of another service.
+func AttemptError(text string) string {
+	if strings.HasPrefix(strings.TrimSpace(text), CancelReason) {
+		return "handler error: " + text
+	}
+	return text
+}
 
 // Scope limits a query of the inbox. A zero field matches every message.
 type Scope struct {

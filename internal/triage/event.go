@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"gorm.io/gorm"
@@ -243,6 +244,11 @@ func (e Event) IsHeld() bool { return e.Kind == Held }
 
 // IsDue reports whether the message is waiting for a worker.
 func (e Event) IsDue() bool { return e.Kind == Due }
+
+// IsCancelled reports whether an operator has made the message a dead letter.
+func (e Event) IsCancelled() bool {
+	return e.State == Dead && (e.Error == store.CancelReason || strings.HasPrefix(e.Error, store.CancelPrefix))
+}
 
 // IsMismatch reports whether a delivery outside the inbox was rejected for its payload. Only a stored key causes that.
 func (e Event) IsMismatch() bool { return e.State == Failed && e.Error == store.MismatchReason }

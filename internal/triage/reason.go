@@ -18,9 +18,6 @@ func (e Event) Reason() string {
 	return line
 }
 
-// isCancelled reports whether an operator has made a message a dead letter.
-func (e Event) isCancelled() bool { return e.State == Dead && e.Reason() == store.CancelReason }
-
 // stackStart matches the header of a goroutine's stack trace, or the first frame of one that has no header.
 var stackStart = regexp.MustCompile(`goroutine \d+ \[|\n.+\n\t.+\.go:\d`)
 

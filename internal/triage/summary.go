@@ -238,7 +238,7 @@ func (s *summarizer) add(event Event) {
 	if event.State == Pending && !event.FailedAt.IsZero() {
 		s.Failing++
 	}
-	if event.isCancelled() {
+	if event.IsCancelled() {
 		s.Cancelled++
 	}
 	if event.OrderingKey != "" {
