@@ -151,7 +151,7 @@ func TestMalformedFilterIsRejected(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		h := newTypicalIncident(t).ui(allEnabled)
 		for _, query := range []string{
-			"since=yesterday", "until=0001-01-01T00:00", "until=2026-01-01T00:00:00.5Z", "since=2026-02-01&until=2026-01-01", "group=", "group=xyz",
+			"since=yesterday", "until=0001-01-01T00:00", "until=2026-01-01T00:00:00.0005Z", "since=2026-02-01&until=2026-01-01", "group=", "group=xyz",
 			"error=%00", "error=%FF", "error=100%", "error=a;b", "error=&error=a", "error=" + strings.Repeat("a", 5000),
 		} {
 			wantStatus(t, h, "/?dead&"+query, http.StatusBadRequest, "Cannot load events")

@@ -140,7 +140,7 @@ func TestPagesPrintCommandsIfActionsAreOff(t *testing.T) {
 			{target: link(t, h, "/?dead&error=second", "Count", "no customer"), want: []string{"Actions are off"}, notWant: []string{"idempotency discard"}},
 			{
 				target: "/?dead&source=github&since=2026-01-01T00:00&until=2999-01-01T00:00",
-				want:   []string{"idempotency retry --source github --since 2026-01-01T00:00:00Z --until 2998-12-31T23:59:59Z<"},
+				want:   []string{"idempotency retry --source github --since 2026-01-01T00:00:00Z --until 2998-12-31T23:59:59.999999Z<"},
 			},
 		})
 	})

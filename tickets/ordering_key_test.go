@@ -92,7 +92,7 @@ func TestActionsKeepTheExactOrderingKey(t *testing.T) {
 			})
 			submit(t, h, confirm(t, h, link(t, h, dead, "no such order", "Retry"), "Retry 1 dead letter?"), html.EscapeString(shown))
 			i.wantDead("other-1")
-			submit(t, h, confirm(t, h, cancel, "Cancel 2 pending messages?"), `among the <a href="?dead=&amp;ordering_key=`)
+			submit(t, h, confirm(t, h, cancel, "Cancel 2 pending messages?"), `<p><a href="?dead=&amp;ordering_key=`)
 			submit(t, h, confirm(t, h, link(t, h, dead, "<main>", "Discard all matching"), "Discard 2 dead letters?"))
 			i.wantIDs("idempotency_keys_inbox", "other-1", "other-2")
 			if want := "ordering_key=" + strconv.Quote(key); !strings.Contains(i.log.String(), want) {

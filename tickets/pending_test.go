@@ -57,7 +57,7 @@ func TestCancelAnEventAGroupAndAPeriod(t *testing.T) {
 		form := confirm(t, h, link(t, h, recent, "<main>", "Cancel all matching"), "Cancel 2 pending messages?")
 		submit(t, h, form, "Cancelled 1 message<", "Still pending: 1 message")
 		i.wantDead("failing", "recent", "single")
-		checkPages(t, h, []pageCheck{{target: "/?confirm=retry&dead", want: []string{"This omits 3 cancelled messages"}}})
+		checkPages(t, h, []pageCheck{{target: "/?confirm=retry&dead", want: []string{"This omits", ">3 cancelled messages<"}}})
 	})
 }
 

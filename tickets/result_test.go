@@ -17,13 +17,13 @@ func TestResultLinksKeepTheSelection(t *testing.T) {
 		i.kill("github", "bug", "other-source")
 		i.deliver("shopify", errors.New("timeout"), "mail-1", "mail-2", "sms-1")
 		b := newTab(t, i.ui(allEnabled))
-		b.open("?pending&source=shopify").click("Cancel all matching").confirm().click("dead letters").lists("mail-1", "mail-2", "sms-1")
+		b.open("?pending&source=shopify").click("Cancel all matching").confirm().click("View the cancelled messages").lists("mail-1", "mail-2", "sms-1")
 
 		i.deliver("github", errors.New("timeout"), "push-1", "waiting")
-		b.open("?pending&id=push").click("Cancel all matching").confirm().click("dead letters").lists("push-1")
+		b.open("?pending&id=push").click("Cancel all matching").confirm().click("View the cancelled messages").lists("push-1")
 		b.open("?dead&id=other").click("Retry all matching").confirm().click("pending").lists("other-source")
 
-		b.search("waiting").click("Cancel").confirm().shows("Cancelled 1 message", "Dead letter.")
+		b.search("waiting").click("Cancel").confirm().shows("Cancelled 1 message", "Cancelled.")
 		if strings.Contains(b.main(), `href="?dead`) {
 			t.Errorf("got an event's page with a link to other dead letters:\n%s", b.main())
 		}

@@ -22,6 +22,10 @@
 //   - Dead letters are the messages that the inbox has stopped retrying. They can be retried or discarded.
 //   - Pending messages include those that wait for another attempt. They can be retried or cancelled.
 //
+// A cancelled message is a dead letter that lists mark as cancelled, even if errors are hidden. Filter the dead
+// letters by state to act only on the cancelled ones, or only on the failed ones. The result of a cancellation links to
+// the messages that were cancelled while it ran, and that have its source, ID and ordering key.
+//
 // An action shows a count to confirm, and excludes later events, so it is safe to repeat one that was interrupted. It is
 // rejected if more dead letters or failures match than were counted, and a cancellation stops at its count. A
 // retry schedules 100 messages per second. It skips those whose keys may have expired, unless you select Force.

@@ -164,6 +164,9 @@ type Event struct {
 	// Stalled reports that the message has been due for longer than StalledAfter.
 	Stalled bool
 
+	// readAt is the server's time when it read the message.
+	readAt time.Time
+
 	// hasAllAttempts reports that the message has had no attempt since it was added or retried.
 	hasAllAttempts bool
 
@@ -212,6 +215,7 @@ func messageEvent(message store.MessageSummary) Event {
 		FailedAt:         message.FailedAt,
 		NextAttempt:      message.RunAt,
 		Stalled:          store.Age(message.RunAt, message.ReadAt) > StalledAfter,
+		readAt:           message.ReadAt,
 		hasAllAttempts:   message.Attempts+message.Pauses == 0,
 		wasHeld:          message.Held,
 		Expired:          message.Expired,

@@ -1,8 +1,10 @@
 package webui
 
 import (
+	"errors"
 	"net/url"
 	"strconv"
+	"time"
 )
 
 // actionResult is what an action has changed. The redirect passes it in the URL, so the UI needs no session.
@@ -17,24 +19,35 @@ type actionResult struct {
 	// Missed is the number of counted events that were neither changed nor skipped, because others reached them first.
 	Missed int64
 
+	// Since and Until are the period of a cancellation, which tells its messages from those of earlier and later ones.
+	Since time.Time
+	Until time.Time
+
 	Interrupted bool
 }
 
-// ResultDeadURL and ResultPendingURL link to the list to which an action has moved its messages.
-func (p *page) ResultDeadURL() string    { return p.resultURL(deadView) }
-func (p *page) ResultPendingURL() string { return p.resultURL(pendingView) }
-
-// resultURL keeps the conditions that an action does not affect, so that the next action does not select other messages.
-func (p *page) resultURL(v *view) string {
-	f := keyFilter(v, p.Filter.Source, p.Filter.OrderingKey)
+// ResultURL links to the list to which an action has moved its messages. It keeps the conditions that the action does not
+// affect, so that the next action does not select other messages.
+func (p *page) ResultURL() string {
+	f := keyFilter(deadView, p.Filter.Source, p.Filter.OrderingKey)
 	f.IDContains = p.Filter.IDContains
-	return f.URL()
+	if p.Result.Action.Retries() {
+		f.View = pendingView
+		return f.URL()
+	}
+	f.Since = p.Result.Since
+	f.Until = p.Result.Until
+	return f.CancelledURL()
 }
 
 func (r actionResult) query() url.Values {
 	query := url.Values{"done": {r.Action.Name}, "changed": {strconv.FormatInt(r.Changed, 10)}, "skipped": {strconv.FormatInt(r.Skipped, 10)}}
 	if r.Missed > 0 {
 		query.Set("missed", strconv.FormatInt(r.Missed, 10))
+	}
+	if !r.Since.IsZero() {
+		query.Set("began", formatTimeInput(r.Since))
+		query.Set("ended", formatTimeInput(r.Until))
 	}
 	if r.Interrupted {
 		query.Set("interrupted", "")
@@ -47,9 +60,11 @@ func parseActionResult(query url.Values) *actionResult {
 	done := actionNamed(query.Get("done"))
 	changed, changedErr := strconv.ParseInt(query.Get("changed"), 10, 64)
 	skipped, skippedErr := strconv.ParseInt(query.Get("skipped"), 10, 64)
-	if done == nil || changedErr != nil || skippedErr != nil {
+	since, sinceErr := parseTime(query, "began")
+	until, untilErr := parseTime(query, "ended")
+	if done == nil || errors.Join(changedErr, skippedErr, sinceErr, untilErr) != nil {
 		return nil
 	}
 	missed, _ := strconv.ParseInt(query.Get("missed"), 10, 64) // It is optional.
-	return &actionResult{Action: done, Changed: changed, Skipped: skipped, Missed: missed, Interrupted: query.Has("interrupted")}
+	return &actionResult{Action: done, Changed: changed, Skipped: skipped, Missed: missed, Since: since, Until: until, Interrupted: query.Has("interrupted")}
 }

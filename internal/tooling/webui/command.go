@@ -47,7 +47,7 @@ func (p *page) ListingCommands() []string {
 		f.ErrorContains = reason
 	}
 	wouldDiscardDeadLetters := f.View == failuresView && (p.HasInbox() || p.InboxUnknown())
-	if f.IDContains != "" || wouldDiscardDeadLetters {
+	if f.IDContains != "" || f.State() != "" || wouldDiscardDeadLetters {
 		return nil
 	}
 	return p.ActionCommands(f)
@@ -89,10 +89,10 @@ func filterFlags(f filter) []string {
 		flags = append(flags, "--ordering-key", f.OrderingKey)
 	}
 	if !f.Since.IsZero() {
-		flags = append(flags, "--since", f.Since.Format(time.RFC3339))
+		flags = append(flags, "--since", f.Since.Format(time.RFC3339Nano))
 	}
-	if !f.Until.IsZero() { // The CLI includes the whole second that --until names.
-		flags = append(flags, "--until", f.Until.Add(-time.Second).Format(time.RFC3339))
+	if !f.Until.IsZero() { // The CLI includes the microsecond that --until names.
+		flags = append(flags, "--until", f.Until.Add(-time.Microsecond).Format(time.RFC3339Nano))
 	}
 	if f.ErrorContains != "" {
 		flags = append(flags, "--error", f.ErrorContains)

@@ -47,16 +47,11 @@ func viewOf(query url.Values) *view {
 	return nil
 }
 
-// TimeLabel names the time to which the view's period applies.
-func (v *view) TimeLabel() string {
-	if v.HasFailureTimes() {
-		return "Failed"
-	}
-	return "Received"
-}
-
 // InInbox reports whether the view lists messages.
 func (v *view) InInbox() bool { return v != failuresView }
+
+// HasStates reports whether the view lists both failed and cancelled messages.
+func (v *view) HasStates() bool { return v == deadView }
 
 // HasFailureTimes reports whether every event of the view has failed. Otherwise its period applies to the receipt.
 func (v *view) HasFailureTimes() bool { return v != pendingView }
@@ -70,6 +65,25 @@ type filter struct {
 
 func newFilter(v *view, key store.Key) filter {
 	return filter{View: v, Selection: triage.Selection{Kinds: v.kind, Source: key.Source, EventID: key.EventID}}
+}
+
+// Noun names one of the filter's events.
+func (f filter) Noun() string {
+	if f.OnlyCancelled {
+		return "cancelled message"
+	}
+	return f.View.Noun
+}
+
+// TimeLabel names the time to which the filter's period applies.
+func (f filter) TimeLabel() string {
+	switch {
+	case f.OnlyCancelled:
+		return "Cancelled"
+	case f.View.HasFailureTimes():
+		return "Failed"
+	}
+	return "Received"
 }
 
 // selection returns the selection for an action on the filter's events.
@@ -86,7 +100,7 @@ func (f filter) actions() []*action {
 }
 
 // filterParameters are the query parameters of a filter, other than its view.
-var filterParameters = []string{"source", "id", "event", "message", "since", "until", "error", "group", orderingKeyParameter}
+var filterParameters = []string{"source", "id", "event", "message", "since", "until", "error", "group", "state", orderingKeyParameter}
 
 // maxParameterBytes is more than any stored ID, and as much as a stored error.
 const maxParameterBytes = 4096
@@ -100,7 +114,12 @@ func parseFilter(v *view, query url.Values) (filter, error) {
 	f.ErrorContains = query.Get("error")
 	f.Group = query.Get("group")
 	f.OrderingKey = query.Get(orderingKeyParameter)
+	f.OnlyCancelled = v.HasStates() && query.Get("state") == "cancelled"
+	f.OmitsCancelled = v.HasStates() && query.Get("state") == "failed"
 
+	if f.State() != query.Get("state") {
+		return f, invalidParameter("state", `must be "failed" or "cancelled", and applies only to dead letters`)
+	}
 	if query.Has(orderingKeyParameter) {
 		if !v.InInbox() {
 			return f, invalidParameter(orderingKeyParameter, "applies only to dead letters and pending messages")
@@ -152,7 +171,7 @@ func invalidParameter(name, requirement string) error {
 // These are the formats of an input of type datetime-local.
 const (
 	minuteLayout = "2006-01-02T15:04"
-	secondLayout = "2006-01-02T15:04:05"
+	secondLayout = "2006-01-02T15:04:05.999"
 )
 
 // parseTime returns the zero time for an empty parameter. A time without a zone is in UTC.
@@ -163,18 +182,18 @@ func parseTime(query url.Values, name string) (time.Time, error) {
 	}
 	for _, layout := range []string{minuteLayout, secondLayout, time.DateOnly, time.RFC3339} {
 		at, err := time.Parse(layout, text)
-		if err == nil && at.Nanosecond() == 0 && triage.IsStorable(at) {
+		if err == nil && at.Equal(at.Truncate(time.Millisecond)) && triage.IsStorable(at) {
 			return at.UTC(), nil
 		}
 	}
-	return time.Time{}, invalidParameter(name, "must be a time such as 2026-12-24T10:00, in whole seconds and not before 1970")
+	return time.Time{}, invalidParameter(name, "must be a time such as 2026-12-24T10:00, in whole milliseconds and not before 1970")
 }
 
 func formatTimeInput(at time.Time) string {
 	switch {
 	case at.IsZero():
 		return ""
-	case at.Second() == 0:
+	case at.Equal(at.Truncate(time.Minute)):
 		return at.Format(minuteLayout)
 	}
 	return at.Format(secondLayout)
@@ -183,6 +202,17 @@ func formatTimeInput(at time.Time) string {
 // SinceInput and UntilInput return the values of the form's fields.
 func (f filter) SinceInput() string { return formatTimeInput(f.Since) }
 func (f filter) UntilInput() string { return formatTimeInput(f.Until) }
+
+// State returns the value of the form's field.
+func (f filter) State() string {
+	switch {
+	case f.OnlyCancelled:
+		return "cancelled"
+	case f.OmitsCancelled:
+		return "failed"
+	}
+	return ""
+}
 
 // UsesFoldedFields reports whether the form must show its rarely used fields, because one of them restricts the list.
 func (f filter) UsesFoldedFields() bool {
@@ -200,6 +230,7 @@ func (f filter) query() url.Values {
 		"until":  f.UntilInput(),
 		"error":  f.ErrorContains,
 		"group":  f.Group,
+		"state":  f.State(),
 
 		orderingKeyParameter: f.OrderingKey,
 	} {
@@ -225,6 +256,13 @@ func (f filter) URL() string {
 func (f filter) WithGroup(id string) filter {
 	f.Group = id
 	return f
+}
+
+// CancelledURL returns the URL of the cancelled messages that match the filter's other conditions.
+func (f filter) CancelledURL() string {
+	f.OnlyCancelled = true
+	f.OmitsCancelled = false
+	return f.URL()
 }
 
 // IsHeldGroup reports whether the filter selects the messages that are held back.

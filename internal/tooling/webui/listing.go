@@ -31,11 +31,12 @@ type listing struct {
 	Failing        int64
 	MayOmitFailing bool
 
-	// Partial is set if Found, Held and Groups cover only the events that a bounded search has read.
+	// Partial is set if Found, Held, Cancelled and Groups cover only the events that a bounded search has read.
 	Partial bool
 
-	// Held is the number of messages that are held back.
-	Held int64
+	// These are the numbers of messages that are held back, and that an operator has cancelled.
+	Held      int64
+	Cancelled int64
 
 	hasOrderingKeys bool
 
@@ -198,6 +199,7 @@ func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
 		IsLowerBound:   summary.Partial,
 		Failing:        summary.Failing,
 		Held:           countHeld(summary),
+		Cancelled:      summary.Cancelled,
 		MayOmitFailing: found.MayOmitFailing,
 		Groups:         p.newGroupList(summary),
 		Actions:        p.actionLinks(present),

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
@@ -16,8 +17,10 @@ const maxMessages = 10
 type message struct {
 	triage.Event
 
-	// IsUnordered is the result of LacksOrderingKey, which needs the error, even if that is hidden.
+	// These are derived from the error, even if that is hidden. HasError ignores the reason of a cancellation.
 	IsUnordered bool
+	Cancelled   bool
+	HasError    bool
 
 	// Target has the actions that apply to the message, if any.
 	Target *target
@@ -46,7 +49,8 @@ func (p *page) loadMessages(ctx context.Context, e *event) error {
 	e.OmittedMessages = int64(len(found) - len(shown))
 
 	for _, stored := range shown {
-		m := message{Event: p.redact(stored), IsUnordered: stored.LacksOrderingKey()}
+		m := message{Event: p.redact(stored), IsUnordered: stored.LacksOrderingKey(), Cancelled: stored.IsCancelled()}
+		m.HasError = stored.Error != "" && stored.Error != store.CancelReason
 		f := newFilter(m.view(), e.Key)
 		if len(found) > 1 {
 			f.BodyHash = stored.BodyHash

@@ -116,6 +116,9 @@ func (p *page) eventRows(events []triage.Event) []row {
 		case e.State == triage.Failed:
 			r.State = "failed"
 			r.Tone = toneBad
+		case e.IsCancelled():
+			r.State = "cancelled"
+			r.Summary = store.CancelReason // Unlike a handler's error, it cannot quote the payload.
 		case e.State == triage.Dead:
 			r.State = "dead letter"
 			r.Tone = toneBad
