@@ -16,6 +16,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
 
@@ -114,6 +115,75 @@ func TestRecoveryInABrowser(t *testing.T) {
 			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
 		}
 		i.wantDead("sh-2", "sh-3")
+	}
+}
+
+const cancellation = `
+	for (const [source, action] of [['github', 'Retry'], ['shopify', 'Discard']]) {
+		await click('nav a', 'Pending');
+		find('label', 'Source').control.value = source;
+		await click('header button', 'Filter');
+		await click('a.button', 'Cancel all');
+		await click('main button', 'Cancel');
+		await click('main a', 'View the cancelled');
+		await click('header button', 'Filter');
+		await click('a.button', action + ' all');
+		await click('main button', action);
+	}
+	await click('nav a', 'Dead letters');
+	find('label', 'State').control.value = 'cancelled';
+	await click('header button', 'Filter');
+	await click('td.id a', 'earlier');
+`
+
+// The form keeps the period of a cancellation, which has fractions of a second.
+func TestCancellationInABrowser(t *testing.T) {
+	t.Parallel()
+	for _, width := range []int{360, 1280} {
+		i := newTypicalIncident(t)
+		i.cancel("shopify", "earlier")
+		i.queue("shopify", "sh-new")
+		i.queue("github", "gh-new")
+		mux := http.NewServeMux()
+		mux.Handle("/admin/events", i.ui(onlyActions))
+		mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, operator, width, cancellation) })
+		server := httptest.NewServer(mux)
+		dom := browse(t, server.URL)
+		server.Close()
+
+		const want = "[Unprocessed events][3 pending messages][1 pending message][Cancel 1 pending message?][Cancelled 1 message]" +
+			"[1 cancelled message][1 cancelled message][Retry 1 cancelled message?][Retried 1 message]" +
+			"[3 pending messages][2 pending messages][Cancel 2 pending messages?][Cancelled 2 messages]" +
+			"[2 cancelled messages][2 cancelled messages][Discard 2 cancelled messages?][Discarded 2 messages]" +
+			"[6 dead letters][1 cancelled message][earlier]"
+		if !strings.Contains(dom, want) {
+			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
+		}
+		i.wantDead("earlier", "gh-1 77", "gh-2 77", "sh-1", "sh-2", "sh-3")
+	}
+}
+
+const longNames = `
+	await step(() => frame.src = '/admin/events?id=long-header');
+	await step(() => frame.src = '/admin/events?event=missing&source=' + 'W'.repeat(180));
+`
+
+func TestLongNamesDoNotWidenThePageInABrowser(t *testing.T) {
+	t.Parallel()
+	i := newTypicalIncident(t)
+	header := fmt.Sprintf(`{%q: ["value"]}`, strings.Repeat("W", 180))
+	execSQL(t, i.db, testsql.InsertKeys(t, testsql.Key{Source: "shop", EventID: "long-header", ClaimedAt: longAgo, Status: 200, Header: header}))
+	for _, width := range []int{360, 700, 1280} {
+		mux := http.NewServeMux()
+		mux.Handle("/admin/events", i.ui(onlyActions))
+		mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, operator, width, longNames) })
+		server := httptest.NewServer(mux)
+		dom := browse(t, server.URL)
+		server.Close()
+
+		if want := "[Unprocessed events][long-header][missing]"; !strings.Contains(dom, want) {
+			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
+		}
 	}
 }
 
