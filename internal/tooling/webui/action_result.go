@@ -1,10 +1,8 @@
 package webui
 
 import (
-	"errors"
 	"net/url"
 	"strconv"
-	"time"
 )
 
 // actionResult is what an action has changed. The redirect passes it in the URL, so the UI needs no session.
@@ -20,8 +18,8 @@ type actionResult struct {
 	Missed int64
 
 	// Since and Until are the period of a cancellation, which tells its messages from those of earlier and later ones.
-	Since time.Time
-	Until time.Time
+	Since string
+	Until string
 
 	Interrupted bool
 }
@@ -35,9 +33,7 @@ func (p *page) ResultURL() string {
 		f.View = pendingView
 		return f.URL()
 	}
-	f.Since = p.Result.Since
-	f.Until = p.Result.Until
-	return f.CancelledURL()
+	return f.CancelledURL() + "&" + url.Values{"since": {p.Result.Since}, "until": {p.Result.Until}}.Encode()
 }
 
 func (r actionResult) query() url.Values {
@@ -45,9 +41,9 @@ func (r actionResult) query() url.Values {
 	if r.Missed > 0 {
 		query.Set("missed", strconv.FormatInt(r.Missed, 10))
 	}
-	if !r.Since.IsZero() {
-		query.Set("began", formatTimeInput(r.Since))
-		query.Set("ended", formatTimeInput(r.Until))
+	if r.Since != "" {
+		query.Set("began", r.Since)
+		query.Set("ended", r.Until)
 	}
 	if r.Interrupted {
 		query.Set("interrupted", "")
@@ -60,11 +56,12 @@ func parseActionResult(query url.Values) *actionResult {
 	done := actionNamed(query.Get("done"))
 	changed, changedErr := strconv.ParseInt(query.Get("changed"), 10, 64)
 	skipped, skippedErr := strconv.ParseInt(query.Get("skipped"), 10, 64)
-	since, sinceErr := parseTime(query, "began")
-	until, untilErr := parseTime(query, "ended")
-	if done == nil || errors.Join(changedErr, skippedErr, sinceErr, untilErr) != nil {
+	if done == nil || changedErr != nil || skippedErr != nil {
 		return nil
 	}
 	missed, _ := strconv.ParseInt(query.Get("missed"), 10, 64) // It is optional.
-	return &actionResult{Action: done, Changed: changed, Skipped: skipped, Missed: missed, Since: since, Until: until, Interrupted: query.Has("interrupted")}
+	return &actionResult{
+		Action: done, Changed: changed, Skipped: skipped, Missed: missed,
+		Since: query.Get("began"), Until: query.Get("ended"), Interrupted: query.Has("interrupted"),
+	}
 }

@@ -47,7 +47,7 @@ func (p *page) ListingCommands() []string {
 		f.ErrorContains = reason
 	}
 	wouldDiscardDeadLetters := f.View == failuresView && (p.HasInbox() || p.InboxUnknown())
-	if f.IDContains != "" || f.State() != "" || wouldDiscardDeadLetters {
+	if f.IDContains != "" || f.State != "" || wouldDiscardDeadLetters {
 		return nil
 	}
 	return p.ActionCommands(f)

@@ -50,9 +50,6 @@ func viewOf(query url.Values) *view {
 // InInbox reports whether the view lists messages.
 func (v *view) InInbox() bool { return v != failuresView }
 
-// HasStates reports whether the view lists both failed and cancelled messages.
-func (v *view) HasStates() bool { return v == deadView }
-
 // HasFailureTimes reports whether every event of the view has failed. Otherwise its period applies to the receipt.
 func (v *view) HasFailureTimes() bool { return v != pendingView }
 
@@ -61,6 +58,9 @@ type filter struct {
 	triage.Selection
 
 	View *view
+
+	// State is "failed", "cancelled" or empty.
+	State string
 }
 
 func newFilter(v *view, key store.Key) filter {
@@ -114,10 +114,12 @@ func parseFilter(v *view, query url.Values) (filter, error) {
 	f.ErrorContains = query.Get("error")
 	f.Group = query.Get("group")
 	f.OrderingKey = query.Get(orderingKeyParameter)
-	f.OnlyCancelled = v.HasStates() && query.Get("state") == "cancelled"
-	f.OmitsCancelled = v.HasStates() && query.Get("state") == "failed"
+	f.State = query.Get("state")
+	f.OnlyCancelled = f.State == "cancelled"
+	f.OmitsCancelled = f.State == "failed"
 
-	if f.State() != query.Get("state") {
+	isValidState := v == deadView && (f.OnlyCancelled || f.OmitsCancelled)
+	if f.State != "" && !isValidState {
 		return f, invalidParameter("state", `must be "failed" or "cancelled", and applies only to dead letters`)
 	}
 	if query.Has(orderingKeyParameter) {
@@ -189,30 +191,20 @@ func parseTime(query url.Values, name string) (time.Time, error) {
 	return time.Time{}, invalidParameter(name, "must be a time such as 2026-12-24T10:00, in whole milliseconds and not before 1970")
 }
 
+// formatTimeInput rounds down to a millisecond.
 func formatTimeInput(at time.Time) string {
 	switch {
 	case at.IsZero():
 		return ""
 	case at.Equal(at.Truncate(time.Minute)):
-		return at.Format(minuteLayout)
+		return at.UTC().Format(minuteLayout)
 	}
-	return at.Format(secondLayout)
+	return at.UTC().Format(secondLayout)
 }
 
 // SinceInput and UntilInput return the values of the form's fields.
 func (f filter) SinceInput() string { return formatTimeInput(f.Since) }
 func (f filter) UntilInput() string { return formatTimeInput(f.Until) }
-
-// State returns the value of the form's field.
-func (f filter) State() string {
-	switch {
-	case f.OnlyCancelled:
-		return "cancelled"
-	case f.OmitsCancelled:
-		return "failed"
-	}
-	return ""
-}
 
 // UsesFoldedFields reports whether the form must show its rarely used fields, because one of them restricts the list.
 func (f filter) UsesFoldedFields() bool {
@@ -230,7 +222,7 @@ func (f filter) query() url.Values {
 		"until":  f.UntilInput(),
 		"error":  f.ErrorContains,
 		"group":  f.Group,
-		"state":  f.State(),
+		"state":  f.State,
 
 		orderingKeyParameter: f.OrderingKey,
 	} {
@@ -260,8 +252,7 @@ func (f filter) WithGroup(id string) filter {
 
 // CancelledURL returns the URL of the cancelled messages that match the filter's other conditions.
 func (f filter) CancelledURL() string {
-	f.OnlyCancelled = true
-	f.OmitsCancelled = false
+	f.State = "cancelled"
 	return f.URL()
 }
 

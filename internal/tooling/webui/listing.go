@@ -18,28 +18,18 @@ const maxGroups = 20
 
 // listing holds the data of a list of failures, dead letters or pending messages.
 type listing struct {
-	Rows []row
+	triage.Summary
 
-	// Found is set if Rows has only the first of the pending messages that were found.
-	Found int64
+	Rows []row
 
 	// Count is the number of events that match the filter. If IsLowerBound is set, there may be more.
 	Count        int64
 	IsLowerBound bool
 
-	// Failing is the number of pending messages that have failed. It is a lower bound if MayOmitFailing is set.
-	Failing        int64
+	// MayOmitFailing is set if the summary's Failing is a lower bound.
 	MayOmitFailing bool
 
-	// Partial is set if Found, Held, Cancelled and Groups cover only the events that a bounded search has read.
-	Partial bool
-
-	// These are the numbers of messages that are held back, and that an operator has cancelled.
-	Held      int64
-	Cancelled int64
-
-	hasOrderingKeys bool
-
+	// Groups replaces those of the summary. It is empty if errors are hidden.
 	Groups groupList
 
 	// StoppedEarly is set if the search for Rows stopped before it had filled the page or covered all events.
@@ -90,7 +80,7 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 	if err != nil {
 		return err
 	}
-	if l.IsLowerBound && p.Filter.isOnlyBySource() && p.Filter.View.InInbox() {
+	if l.Partial && p.Filter.isOnlyBySource() && p.Filter.View.InInbox() {
 		if err := p.completeCount(ctx, l); err != nil {
 			return err
 		}
@@ -180,7 +170,6 @@ func (p *page) listPending(ctx context.Context, query url.Values) (*listing, err
 	l := p.newListing(found, summary)
 	if len(l.Rows) > pageSize && !query.Has("all") {
 		l.Rows = l.Rows[:pageSize]
-		l.Found = summary.Total()
 		l.StoppedEarly = false
 	}
 	return l, nil
@@ -192,25 +181,20 @@ func (p *page) newListing(found triage.Page, summary triage.Summary) *listing {
 		present.Kinds &^= triage.Waiting
 	}
 	return &listing{
+		Summary:        summary,
 		Rows:           p.eventRows(found.Events),
 		StoppedEarly:   found.Partial,
-		Partial:        summary.Partial,
 		Count:          max(summary.Total(), int64(len(found.Events))), // An older page can reach beyond the summary.
 		IsLowerBound:   summary.Partial,
-		Failing:        summary.Failing,
-		Held:           countHeld(summary),
-		Cancelled:      summary.Cancelled,
 		MayOmitFailing: found.MayOmitFailing,
 		Groups:         p.newGroupList(summary),
 		Actions:        p.actionLinks(present),
-
-		hasOrderingKeys: summary.Ordered > 0,
 	}
 }
 
-// countHeld returns the size of the group. Unlike summary.Held, that includes the messages whose holds are due for renewal.
-func countHeld(summary triage.Summary) int64 {
-	for _, group := range summary.Groups {
+// HeldBack returns the size of that group. Unlike Held, that includes the messages whose holds are due for renewal.
+func (l *listing) HeldBack() int64 {
+	for _, group := range l.Summary.Groups {
 		if group.ID == triage.HeldGroup {
 			return group.Count
 		}
@@ -242,7 +226,7 @@ func (p *page) HidesErrors() bool { return p.Filter.View.InInbox() && !p.Errors.
 
 // HasOrderingKeyField reports whether the form of a list has that filter. Most applications have no ordering keys.
 func (p *page) HasOrderingKeyField() bool {
-	return p.Filter.OrderingKey != "" || p.Listing != nil && p.Listing.hasOrderingKeys
+	return p.Filter.OrderingKey != "" || p.Listing != nil && p.Listing.Ordered > 0
 }
 
 // SourceNames describes the sources of a group.

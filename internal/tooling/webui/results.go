@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"net/http"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -44,8 +43,8 @@ func newResults(rows []row, size int) results {
 	}
 }
 
-// hasMore reports whether the query found rows that are not on this page.
-func (r results) hasMore() bool { return r.matches > len(r.Rows) }
+// HasMore reports whether the query found rows that are not on this page.
+func (r results) HasMore() bool { return r.matches > len(r.Rows) }
 
 // Total describes the number of matches, such as "12 total" or "Showing 50 of 1,000+".
 func (r results) Total() string {
@@ -56,7 +55,7 @@ func (r results) Total() string {
 	switch {
 	case r.isContinuation:
 		return fmt.Sprintf("Showing %d of %s remaining", len(r.Rows), matches)
-	case r.hasMore():
+	case r.HasMore():
 		return fmt.Sprintf("Showing %d of %s", len(r.Rows), matches)
 	}
 	return matches + " total"
@@ -75,8 +74,7 @@ const (
 type row struct {
 	store.Key
 
-	// At is the time of the claim, of the last failure, or of a pending message's next attempt. It is zero for an event in
-	// flight.
+	// At is the time of the claim, of the last failure, or of a pending message's next attempt. It is zero for a key in flight.
 	At time.Time
 
 	// Summary is the response, or the reason for the last failure.
@@ -101,7 +99,7 @@ func keyRows(keys []store.KeySummary) []row {
 	for _, key := range keys {
 		r := row{Key: key.Key, At: key.ClaimedAt}
 		r.Summary, r.Tone = describeStatus(key.Complete, key.Status)
-		r.Summary = strings.TrimSpace(r.Summary + " " + preview(key.BodyPrefix))
+		r.Summary += " " + preview(key.BodyPrefix)
 		rows = append(rows, r)
 	}
 	return rows
@@ -125,11 +123,9 @@ func (p *page) eventRows(events []triage.Event) []row {
 		case e.IsRunning():
 			r.State = "running"
 			r.Tone = toneInFlight
-			r.At = time.Time{}
 		case e.OrderingKey != "" && e.Group() == triage.HeldGroup:
 			r.State = "held back"
 			r.Tone = toneInFlight
-			r.At = time.Time{}
 		case e.State == triage.Pending:
 			r.State = "pending"
 			r.Tone = toneInFlight

@@ -22,11 +22,11 @@ func (p *page) search(ctx context.Context, before store.Cursor) error {
 	p.IsOlderPage = !before.IsZero()
 	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: before, Limit: queryLimit}
 	if p.ID != "" {
-		var err error
-		p.Exact, err = p.exactRows(ctx, p.ID)
+		exact, err := p.exactRows(ctx, p.ID)
 		if err != nil {
 			return err
 		}
+		p.Exact = exact
 	}
 	if p.IsOlderPage {
 		err := p.listKeys(ctx, filter)
@@ -55,7 +55,7 @@ func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
 	if len(shown.Searched()) < pageSize {
 		p.SearchedBackTo = shown.SearchedBackTo
 	}
-	if p.Events.hasMore() || !rest.SearchedBackTo.IsZero() {
+	if p.Events.HasMore() || !rest.SearchedBackTo.IsZero() {
 		p.OlderURL = urlBefore(p.searchQuery(), cursorAfter(shown.Keys))
 	}
 	p.SkippedSources = p.sourcesTruncated && filter.Source == "" && filter.EventID != ""
@@ -86,7 +86,7 @@ func (p *page) ContinueURL() string {
 	return urlBefore(p.searchQuery(), store.Cursor{Time: p.SearchedBackTo})
 }
 
-// listFailures lists the first failures, with a link to the rest.
+// listFailures lists the first failures of a search.
 func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
 	failures, err := p.triage.SearchFailures(ctx, filter)
 	if err != nil {
@@ -94,9 +94,6 @@ func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
 	}
 	p.Failures = newResults(p.withoutExact(p.eventRows(failures)), p.previewSize())
 	p.Failures.isLowerBound = len(failures) == queryLimit
-	if p.Failures.hasMore() {
-		p.AllFailuresURL = p.searchFilter(failuresView).URL()
-	}
 	return nil
 }
 
@@ -145,9 +142,10 @@ func (p *page) searchFilter(v *view) filter {
 	return f
 }
 
-// AllDeadURL and AllPendingURL link to the full lists of the messages that match the search.
-func (p *page) AllDeadURL() string    { return p.searchFilter(deadView).URL() }
-func (p *page) AllPendingURL() string { return p.searchFilter(pendingView).URL() }
+// AllFailuresURL, AllDeadURL and AllPendingURL link to the full lists of the events that match the search.
+func (p *page) AllFailuresURL() string { return p.searchFilter(failuresView).URL() }
+func (p *page) AllDeadURL() string     { return p.searchFilter(deadView).URL() }
+func (p *page) AllPendingURL() string  { return p.searchFilter(pendingView).URL() }
 
 // HasResults reports whether the search found any events, failures or messages.
 func (p *page) HasResults() bool {

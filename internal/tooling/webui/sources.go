@@ -12,15 +12,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
-// emptySource describes a requested source that has no keys, failures or messages, and is not configured. Nothing tells a
-// mistyped name from a source whose last event is gone.
-type emptySource struct {
-	// Similar is a known source whose name differs only in case or in the white space around it, if there is one.
-	// SimilarURL repeats the request for that source.
-	Similar    string
-	SimilarURL string
-}
-
 // loadSources collects the sources that are configured, or have keys, failures or messages.
 func (p *page) loadSources(ctx context.Context, configured map[string]idempotency.SourceConfig) error {
 	sources, err := p.triage.Admin.Sources(ctx)
@@ -44,24 +35,23 @@ func (p *page) SourceOptions() []string {
 	return slices.Insert(slices.Clone(p.sources), position, p.Source)
 }
 
-// checkSource sets EmptySource if that explains why a request found nothing.
+// checkSource sets SourceIsEmpty if that explains why a request found nothing. Nothing tells a mistyped name from a source
+// whose last event is gone.
 func (p *page) checkSource(ctx context.Context, query url.Values) error {
 	followsAction := p.Result != nil // That may have deleted the source's last events.
 	if p.Source == "" || followsAction || slices.Contains(p.sources, p.Source) {
 		return nil
 	}
-
-	// The list of sources is bounded, so it does not prove that a source is unknown.
-	inUse, err := p.triage.HasEvents(ctx, p.Source)
-	if err != nil || inUse {
-		return err
-	}
-	p.EmptySource = &emptySource{}
 	for _, source := range p.sources {
 		if strings.EqualFold(sanitize.Trim(source), sanitize.Trim(p.Source)) {
 			query.Set("source", source)
-			p.EmptySource = &emptySource{Similar: source, SimilarURL: "?" + query.Encode()}
+			p.SimilarSource = source
+			p.SimilarSourceURL = "?" + query.Encode()
 		}
 	}
-	return nil
+
+	// The list of sources is bounded, so it does not prove that a source is empty.
+	inUse, err := p.triage.HasEvents(ctx, p.Source)
+	p.SourceIsEmpty = err == nil && !inUse
+	return err
 }
