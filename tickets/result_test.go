@@ -17,13 +17,13 @@ func TestResultLinksKeepTheSelection(t *testing.T) {
 		i.kill("github", "bug", "other-source")
 		i.deliver("shopify", errors.New("timeout"), "mail-1", "mail-2", "sms-1")
 		b := newTab(t, i.ui(allEnabled))
-		b.open("?pending&source=shopify").click("Cancel all matching").confirm().click("dead letters").lists("mail-1", "mail-2", "sms-1")
+		b.open("?pending&source=shopify").click("Cancel all matching").confirm().click("View the cancelled messages").lists("mail-1", "mail-2", "sms-1")
 
 		i.deliver("github", errors.New("timeout"), "push-1", "waiting")
-		b.open("?pending&id=push").click("Cancel all matching").confirm().click("dead letters").lists("push-1")
+		b.open("?pending&id=push").click("Cancel all matching").confirm().click("View the cancelled messages").lists("push-1")
 		b.open("?dead&id=other").click("Retry all matching").confirm().click("pending").lists("other-source")
 
-		b.search("waiting").click("Cancel").confirm().shows("Cancelled 1 message", "Dead letter.")
+		b.search("waiting").click("Cancel").confirm().shows("Cancelled 1 message", "Cancelled.")
 		if strings.Contains(b.main(), `href="?dead`) {
 			t.Errorf("got an event's page with a link to other dead letters:\n%s", b.main())
 		}
@@ -126,7 +126,10 @@ func TestEmptiedSourceIsNotUnknown(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
 		b.open("?dead&source=github").click("Discard all matching").confirm()
-		b.shows("Discarded 2 messages", "No dead letters match").lacks("Unknown source")
+		b.shows("Discarded 2 messages", "No dead letters match")
+		b.open("?source=github").shows("No events found").lacks("Unknown source")
+		b.open("?source=github&event=gh-1+77").shows("Not found").lacks("Unknown source")
+		b.open("?dead&source=github").shows("No dead letters match").lacks("Unknown source")
 		b.click("Clear filters").lacks("Discarded")
 	})
 }
@@ -138,8 +141,8 @@ func TestDeletedEventIsNotReportedAsNeverProcessed(t *testing.T) {
 		i.kill("github", "bug", "letter")
 		i.addFailures("failure")
 		b := newTab(t, i.ui(allEnabled))
-		b.search("letter").click("Discard").confirm().shows("Discarded 1 message").lacks("Not found", "Unknown source")
-		b.search("failure").click("Dismiss").confirm().shows("Dismissed 1 failure").lacks("Not found", "Unknown source")
+		b.search("letter").click("Discard").confirm().shows("Discarded 1 message").lacks("Not found", "stored for the source")
+		b.search("failure").click("Dismiss").confirm().shows("Dismissed 1 failure").lacks("Not found", "stored for the source")
 	})
 }
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"gorm.io/gorm"
@@ -163,6 +164,9 @@ type Event struct {
 	// Stalled reports that the message has been due for longer than StalledAfter.
 	Stalled bool
 
+	// readAt is the server's time when it read the message.
+	readAt time.Time
+
 	// hasAllAttempts reports that the message has had no attempt since it was added or retried.
 	hasAllAttempts bool
 
@@ -211,6 +215,7 @@ func messageEvent(message store.MessageSummary) Event {
 		FailedAt:         message.FailedAt,
 		NextAttempt:      message.RunAt,
 		Stalled:          store.Age(message.RunAt, message.ReadAt) > StalledAfter,
+		readAt:           message.ReadAt,
 		hasAllAttempts:   message.Attempts+message.Pauses == 0,
 		wasHeld:          message.Held,
 		Expired:          message.Expired,
@@ -243,6 +248,11 @@ func (e Event) IsHeld() bool { return e.Kind == Held }
 
 // IsDue reports whether the message is waiting for a worker.
 func (e Event) IsDue() bool { return e.Kind == Due }
+
+// IsCancelled reports whether an operator has made the message a dead letter.
+func (e Event) IsCancelled() bool {
+	return e.State == Dead && (e.Error == store.CancelReason || strings.HasPrefix(e.Error, store.CancelPrefix))
+}
 
 // IsMismatch reports whether a delivery outside the inbox was rejected for its payload. Only a stored key causes that.
 func (e Event) IsMismatch() bool { return e.State == Failed && e.Error == store.MismatchReason }

@@ -22,9 +22,11 @@ func (p *page) search(ctx context.Context, before store.Cursor) error {
 	p.IsOlderPage = !before.IsZero()
 	filter := store.Filter{Source: p.Source, EventID: p.ID, Before: before, Limit: queryLimit}
 	if p.ID != "" {
-		if err := p.listExact(ctx); err != nil {
+		exact, err := p.exactRows(ctx, p.ID)
+		if err != nil {
 			return err
 		}
+		p.Exact = exact
 	}
 	if p.IsOlderPage {
 		err := p.listKeys(ctx, filter)
@@ -53,7 +55,7 @@ func (p *page) listKeys(ctx context.Context, filter store.Filter) error {
 	if len(shown.Searched()) < pageSize {
 		p.SearchedBackTo = shown.SearchedBackTo
 	}
-	if p.Events.hasMore() || !rest.SearchedBackTo.IsZero() {
+	if p.Events.HasMore() || !rest.SearchedBackTo.IsZero() {
 		p.OlderURL = urlBefore(p.searchQuery(), cursorAfter(shown.Keys))
 	}
 	p.SkippedSources = p.sourcesTruncated && filter.Source == "" && filter.EventID != ""
@@ -84,7 +86,7 @@ func (p *page) ContinueURL() string {
 	return urlBefore(p.searchQuery(), store.Cursor{Time: p.SearchedBackTo})
 }
 
-// listFailures lists the first failures, with a link to the rest.
+// listFailures lists the first failures of a search.
 func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
 	failures, err := p.triage.SearchFailures(ctx, filter)
 	if err != nil {
@@ -92,9 +94,6 @@ func (p *page) listFailures(ctx context.Context, filter store.Filter) error {
 	}
 	p.Failures = newResults(p.withoutExact(p.eventRows(failures)), p.previewSize())
 	p.Failures.isLowerBound = len(failures) == queryLimit
-	if p.Failures.hasMore() {
-		p.AllFailuresURL = p.searchFilter(failuresView).URL()
-	}
 	return nil
 }
 
@@ -111,24 +110,20 @@ func (p *page) listMessages(ctx context.Context) error {
 			return err
 		}
 	}
-	limit := p.previewSize() + 1
-	dead, err := p.triage.List(ctx, p.searchFilter(deadView).Selection, triage.Cursor{}, limit)
+	dead, err := p.triage.List(ctx, p.searchFilter(deadView).Selection, triage.Cursor{}, queryLimit)
 	if err != nil {
 		return err
 	}
-	pending, err := p.triage.ListPending(ctx, p.searchFilter(pendingView).Selection, limit)
+	pending, err := p.triage.ListPending(ctx, p.searchFilter(pendingView).Selection, queryLimit)
 	if err != nil {
 		return err
 	}
-	pending.Events = pending.Events[:min(len(pending.Events), limit)]
-	for _, m := range slices.Concat(dead.Events, pending.Events) {
-		if !slices.ContainsFunc(found, m.IsSame) {
-			found = append(found, m)
-		}
-	}
-	p.SkippedMessages = dead.Partial || pending.Partial && len(pending.Events) < limit
-	p.Messages = newResults(p.withoutExact(p.eventRows(found)), p.previewSize())
-	p.Messages.isLowerBound = p.SkippedMessages || len(dead.Events) == limit || len(pending.Events) == limit
+	listed := slices.Concat(dead.Events, pending.Events[:min(len(pending.Events), queryLimit)])
+	isCapped := len(listed) >= queryLimit
+	listed = slices.DeleteFunc(listed, func(m triage.Event) bool { return slices.ContainsFunc(found, m.IsSame) })
+	p.SkippedMessages = !isCapped && (dead.Partial || pending.Partial)
+	p.Messages = newResults(p.withoutExact(p.eventRows(slices.Concat(found, listed))), p.previewSize())
+	p.Messages.isLowerBound = isCapped || p.SkippedMessages
 	return nil
 }
 
@@ -147,9 +142,10 @@ func (p *page) searchFilter(v *view) filter {
 	return f
 }
 
-// AllDeadURL and AllPendingURL link to the full lists of the messages that match the search.
-func (p *page) AllDeadURL() string    { return p.searchFilter(deadView).URL() }
-func (p *page) AllPendingURL() string { return p.searchFilter(pendingView).URL() }
+// AllFailuresURL, AllDeadURL and AllPendingURL link to the full lists of the events that match the search.
+func (p *page) AllFailuresURL() string { return p.searchFilter(failuresView).URL() }
+func (p *page) AllDeadURL() string     { return p.searchFilter(deadView).URL() }
+func (p *page) AllPendingURL() string  { return p.searchFilter(pendingView).URL() }
 
 // HasResults reports whether the search found any events, failures or messages.
 func (p *page) HasResults() bool {
