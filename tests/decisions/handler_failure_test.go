@@ -16,6 +16,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/failuresuite"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/verdict"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -39,6 +40,11 @@ func runFailureSuite(t *testing.T, run func(*testing.T, failuresuite.EntryPoint)
 
 var suitePayload = []byte(failuresuite.Payload)
 
+// deliverOnlyEvent is for a transaction that has no other event, so that its caller may acknowledge a skip.
+func deliverOnlyEvent(tx *gorm.DB, id string, handler func(*gorm.DB) error) error {
+	return verdict.WithoutJoin(deliverPayload(tx, id, handler))
+}
+
 var failureEntryPoints = map[string]failuresuite.EntryPoint{
 	"Do": func(_ *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {
 		return failuresuite.Returned(deliverPayload(db, id, handler))
@@ -52,10 +58,10 @@ var failureEntryPoints = map[string]failuresuite.EntryPoint{
 		return failuresuite.Returned(deliverPayload(db, id, handler, before))
 	},
 	"joined": func(_ *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {
-		return failuresuite.Returned(db.Transaction(func(tx *gorm.DB) error { return deliverPayload(tx, id, handler) }))
+		return failuresuite.Returned(db.Transaction(func(tx *gorm.DB) error { return deliverOnlyEvent(tx, id, handler) }))
 	},
 	"nested": func(_ *testing.T, db *gorm.DB, id string, handler func(*gorm.DB) error) failuresuite.Outcome {
-		return failuresuite.Returned(fixture.ViaDo(db, id+"-outer", func(tx *gorm.DB) error { return deliverPayload(tx, id, handler) }))
+		return failuresuite.Returned(fixture.ViaDo(db, id+"-outer", func(tx *gorm.DB) error { return deliverOnlyEvent(tx, id, handler) }))
 	},
 	"DoBatch": deliverBesideAnotherEvent,
 

@@ -107,8 +107,11 @@ func TestEndpointInATransactionAcknowledgesItsOwnSkip(t *testing.T) {
 func TestInnerSkipDoesNotAcknowledgeOtherEvents(t *testing.T) {
 	t.Parallel()
 	loops := map[string]func(*gorm.DB) error{
-		"plain":          stopAtFirstError("a", "skip", "b"),
-		"skip first":     stopAtFirstError("skip", "a", "b"),
+		"plain":      stopAtFirstError("a", "skip", "b"),
+		"skip first": stopAtFirstError("skip", "a", "b"),
+		"as a reason": func(tx *gorm.DB) error {
+			return fmt.Errorf("%w: %w", idempotency.ErrSkip, stopAtFirstError("skip")(tx))
+		},
 		"with a reason":  func(tx *gorm.DB) error { return fmt.Errorf("%w: %w", stopAtFirstError("skip")(tx), os.ErrExist) },
 		"batch's error":  func(tx *gorm.DB) error { _, err := skipInBatch(tx); return err },
 		"batch's result": func(tx *gorm.DB) error { results, _ := skipInBatch(tx); return results[0].Err },
