@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
 )
 
@@ -75,6 +76,14 @@ func (b *postgresBackend) warnings(ctx context.Context, db *sql.DB) ([]string, e
 	if err != nil {
 		return nil, err
 	}
+	warnings := indexWarnings(statements)
+	remedy, err := postgres.APIAccessRemedy(ctx, db, b.table, b.versionTable, b.versionTable.Inbox())
+	if err != nil {
+		return nil, err
+	}
+	if remedy != "" {
+		warnings = append(warnings, store.APIAccessProblem+remedy)
+	}
 	failuresWarnings, err := b.failuresWarnings(ctx, db)
-	return append(indexWarnings(statements), failuresWarnings...), err
+	return append(warnings, failuresWarnings...), err
 }

@@ -116,3 +116,70 @@ func TestUpFailsIfItCannotRevokeTheAccessOfAnAPI(t *testing.T) {
 	noError(t, migrations.Up(t.Context(), owner))
 	noError(t, migrations.Up(t.Context(), application))
 }
+
+// restoreDump has the effect of a restore under Supabase's default privileges, which apply to each table that it creates.
+const restoreDump = "GRANT ALL ON ALL TABLES IN SCHEMA public TO anon, anonymous, authenticated"
+
+func TestWarningsRepairTheAccessOfAnAPI(t *testing.T) {
+	t.Parallel()
+	for layout, opts := range map[string][]migrations.Option{
+		"default":    nil,
+		"tenant":     {migrations.WithSchemaPerTenant()},
+		"other name": {migrations.WithTable("seen")},
+		"custom":     {migrations.WithTable("public.seen"), migrations.WithVersionTable("versions"), migrations.WithPartitions(2)},
+	} {
+		t.Run(layout, func(t *testing.T) {
+			t.Parallel()
+			pool := likeSupabase(t)
+			noError(t, migrations.Up(t.Context(), pool, append(opts, migrations.WithInbox())...))
+			assertNoWarning(t, pool, opts...)
+
+			exec(t, pool, restoreDump)
+			noError(t, migrations.Validate(t.Context(), pool, opts...)) // An application may call it at startup.
+			exec(t, pool, revokeStatements(t, pool, opts...))           // The inbox is covered without its option.
+			assertOnlyOrdersAreExposed(t, pool)
+			assertNoWarning(t, pool, opts...)
+		})
+	}
+}
+
+// revokeStatements returns the SQL in the only warning.
+func revokeStatements(t *testing.T, pool *sql.DB, opts ...migrations.Option) string {
+	t.Helper()
+	warnings, err := migrations.Warnings(t.Context(), pool, opts...)
+	noError(t, err)
+	if len(warnings) != 1 || !strings.Contains(warnings[0], "REVOKE") {
+		t.Fatalf("got the warnings %q, want one with REVOKE", warnings)
+	}
+	return warnings[0][strings.Index(warnings[0], "REVOKE"):strings.LastIndex(warnings[0], ";")]
+}
+
+func TestWarningsBeforeTheMigrationOfPrivileges(t *testing.T) {
+	t.Parallel()
+	pool := likeSupabase(t)
+	provider := gooseProvider(t, pool, migrations.FS, migrations.DefaultVersionTable)
+	_, err := provider.UpTo(t.Context(), 1)
+	noError(t, err)
+	_, err = migrations.Warnings(t.Context(), pool)
+	assertErrorContains(t, err, "idempotency migrate up")
+
+	_, err = provider.UpTo(t.Context(), 3)
+	noError(t, err)
+	exec(t, pool, revokeStatements(t, pool))
+	assertNoWarning(t, pool)
+}
+
+func TestWarningsNeedNoPrivilegesToFindTheAccessOfAnAPI(t *testing.T) {
+	t.Parallel()
+	config := emptyDatabase(t)
+	owner := openPool(t, config)
+	role := "app_" + strings.ToLower(rand.Text())
+	exec(t, owner, testpg.LikeSupabase, "CREATE ROLE "+role, "CREATE SCHEMA admin")
+	t.Cleanup(func() { exec(t, owner, "DROP ROLE "+role) })
+	elsewhere := migrations.WithVersionTable("admin.versions")
+	noError(t, migrations.Up(t.Context(), owner, elsewhere))
+	exec(t, owner, "GRANT DELETE ON admin.versions TO anon")
+
+	application := openPool(t, withSetting(config, "role", role))
+	assertEqual(t, "statements", revokeStatements(t, application, elsewhere), "REVOKE ALL ON admin.versions FROM anon")
+}

@@ -26,7 +26,7 @@ import (
 //
 // The error lists every problem and satisfies errors.Is(err, idempotency.ErrSchema). Any other error means that the
 // catalog could not be read. Validate does not check which migrations are applied. [Warnings] also reports missing
-// indexes.
+// indexes, and tables that an HTTP API exposes.
 func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
 	o := newOptions(opts)
@@ -37,8 +37,8 @@ func Validate(ctx context.Context, db *sql.DB, opts ...Option) (err error) {
 	return t.validate(ctx, db, o)
 }
 
-// Warnings runs [Validate], and then lists the missing parts of the schema that are not required for deliveries:
-// indexes and the failures table. Each warning includes its fix.
+// Warnings runs [Validate], and then lists the problems that do not stop deliveries: a missing index or failures table, and
+// any access of PostgreSQL's roles anon, anonymous and authenticated, as after a restore on Supabase. Each warning includes its fix.
 func Warnings(ctx context.Context, db *sql.DB, opts ...Option) (warnings []string, err error) {
 	defer wrapErrorContext(ctx, &err, "validate")
 	o := newOptions(opts)
