@@ -8,8 +8,8 @@
 // # Checks
 //
 // docs/operations.md#findings explains each check. Which of them run depends on the database:
-//   - All databases: schema, overdue-keys, missing-index and failures-index. After a schema finding, the other checks
-//     of the keys do not run.
+//   - All databases: schema, overdue-keys, missing-index, failures-index and failures-table. After a schema finding, the
+//     other checks of the keys do not run. A failures table that is known to be missing is not a finding.
 //   - With an inbox table: dead-letters, failing-messages, uncounted-messages, stalled-inbox, inbox-schema and inbox-index.
 //     If that table cannot be read, the finding is inbox-table.
 //   - PostgreSQL: api-access, deleted-early, long-holder, privileges and, if no index is missing, incomplete-claims.

@@ -55,9 +55,19 @@ func TestDoctorFailsIfTheInboxIsForbidden(t *testing.T) {
 		d := backlogtest.New(t)
 		d.AddDeadLetters("github", 1, time.Hour)
 		d.AddFailures("github", 1, time.Hour)
-		runSteps(t, d.DSNOfReader("idempotency_keys"), []step{{"", "doctor", 2, "WARNING  inbox-table|NOT CHECKED  failures-table|denied"}})
+		runSteps(t, d.DSNOfReader("idempotency_keys"), []step{{"", "doctor", 2, "WARNING  inbox-table|WARNING  failures-table|denied"}})
 		runSteps(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_failures"), []step{
 			{"", "doctor --json", 2, `"healthy": false|"check": "inbox-table"|"state": "unreadable"|"unresolved_failures": 1|"dead_letters": null`},
+		})
+	}, testdb.Server)
+}
+
+func TestDoctorFailsIfTheFailuresTableIsForbidden(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		runSteps(t, backlogtest.New(t).DSNOfReader("idempotency_keys", "idempotency_keys_inbox"), []step{
+			{"", "doctor", 2, "WARNING  failures-table|denied|grant this role SELECT"},
+			{"", "doctor --json", 2, `"healthy": false|"check": "failures-table",` + "\n" + `      "severity": "warning"`},
 		})
 	}, testdb.Server)
 }

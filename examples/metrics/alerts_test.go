@@ -105,6 +105,13 @@ var incidents = map[string]incident{
 		prepare: withInbox(func(d backlogtest.Database) { d.Exec("DROP TABLE idempotency_keys_failures") }),
 		want:    []alert{{name: "IdempotencyFailuresUnreadable"}},
 	},
+	"the role may not read the failures": {
+		prepare: func(t *testing.T) string {
+			return backlogtest.New(t).DSNOfReader("idempotency_keys", "idempotency_keys_inbox")
+		},
+		needs: []testdb.Capability{testdb.Server},
+		want:  []alert{{name: "IdempotencyFailuresUnreadable"}},
+	},
 	"the role may not read the inbox": {
 		prepare: func(t *testing.T) string {
 			return backlogtest.New(t).DSNOfReader("idempotency_keys", "idempotency_keys_failures")

@@ -126,7 +126,7 @@ func TestDoctorAndValidateAgreeOnRowLevelSecurity(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
-		reader := testsql.Open(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_inbox"))
+		reader := testsql.Open(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_failures", "idempotency_keys_inbox"))
 		d.Exec(alterInbox + "ENABLE ROW LEVEL SECURITY")
 		wantAgreement(t, reader, "inbox-schema")
 		d.Exec("CREATE POLICY all_rows ON idempotency_keys_inbox USING (true)")
@@ -150,13 +150,26 @@ func TestDoctorAndValidateAgreeOnCitus(t *testing.T) {
 	wantAgreement(t, db, "inbox-schema")
 }
 
-func TestForbiddenInboxIsTheOnlyFindingAboutForbiddenTables(t *testing.T) {
+func TestForbiddenTablesHaveNoOtherFindings(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
 		d.Exec(damages["failures index"].sql[d.DB.Name()])
 		d.Exec(alterInbox + "DROP COLUMN pauses")
-		wantChecks(t, testsql.Open(t, d.DSNOfReader("idempotency_keys")), "inbox-table")
+		wantChecks(t, testsql.Open(t, d.DSNOfReader("idempotency_keys")), "failures-table", "inbox-table")
+	}, testdb.Server)
+}
+
+func TestForbiddenFailuresTableIsAFinding(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		d := backlogtest.New(t)
+		reader := testsql.Open(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_inbox"))
+		finding := wantChecks(t, reader, "failures-table")[0]
+		if finding.Severity != doctor.Warning || !strings.Contains(finding.Message, "denied") {
+			t.Errorf("got %+v, want a warning with its cause", finding)
+		}
+		wantChecks(t, testsql.Open(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_inbox", "idempotency_keys_failures")))
 	}, testdb.Server)
 }
 
@@ -165,7 +178,7 @@ func TestForbiddenColumnsAreNotMissing(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.New(t)
-		dsn := d.DSNOfReader("idempotency_keys")
+		dsn := d.DSNOfReader("idempotency_keys", "idempotency_keys_failures")
 		user, _, _ := strings.Cut(dsn, "@")
 		d.Exec("GRANT SELECT (event_id, source, body_hash, run_at) ON idempotency_keys_inbox TO " + user + "@localhost")
 		wantChecks(t, testsql.Open(t, dsn), "inbox-table") // The counts need more columns.
@@ -214,7 +227,7 @@ func TestLockedInboxTableIsReportedAsUnreadable(t *testing.T) {
 		} else { // Reading a policy waits for the lock.
 			d.Exec(alterInbox + "ENABLE ROW LEVEL SECURITY; CREATE POLICY most ON idempotency_keys_inbox USING (attempts >= 0)")
 		}
-		reader := testsql.Open(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_inbox"))
+		reader := testsql.Open(t, d.DSNOfReader("idempotency_keys", "idempotency_keys_failures", "idempotency_keys_inbox"))
 		if err := migration.Exec(lock).Error; err != nil {
 			t.Fatal(err)
 		}
