@@ -126,7 +126,7 @@ func IsOutage(err error) bool { return Transient(err) || Decide(err) == Pause }
 // Severity ranks the errors of a batch. ErrPostponed ranks low, because it is the consequence of another error.
 func Severity(err error) int {
 	switch {
-	case IsSkip(err):
+	case IsSkip(WithoutJoin(err)):
 		return 0
 	case errors.Is(err, ErrPostponed):
 		return 1

@@ -77,7 +77,7 @@ func TestStrictOrderStopsAtTheFirstUnfinishedEvent(t *testing.T) {
 		defer holdBatchKey(t, db, "held")()
 		for placement, place := range placements {
 			for name, c := range cases {
-				if placement == "nested" && name == "skip" { // A handler must not acknowledge its delivery for one inner event.
+				if placement != "standalone" && name == "skip" { // A joined call's skip is no acknowledgement.
 					c.decision = idempotency.Retry
 				}
 				var results []idempotency.BatchResult

@@ -56,9 +56,12 @@ func TestSkipInTheCallersTransactionIsNoAcknowledgement(t *testing.T) {
 			return err
 		},
 		"DoBatch": func(tx *gorm.DB) error {
-			results, err := skipInBatch(tx)
-			fixture.AssertDecision(t, results[0].Err, idempotency.Ack) // It is for the acknowledgements after the commit.
+			_, err := skipInBatch(tx)
 			return err
+		},
+		"BatchResult": func(tx *gorm.DB) error {
+			results, _ := skipInBatch(tx)
+			return results[0].Err
 		},
 		"Process": func(tx *gorm.DB) error {
 			_, err := webhook.Process(tx, fixture.TrustedSender, webhook.Event{ID: "e"}, skip)
