@@ -13,7 +13,7 @@
 // unchanged, except for an ErrSkip or Permanent that [idempotency.Do] would overrule. Unless the handler has set a status of
 // 400 or above, its response is discarded and the status is 500 until the error handler sets one.
 //
-// Behind IdempotencyKey, a 4xx that would discard a write becomes 500: see docs/http-middleware.md#denials-after-a-write.
+// Behind IdempotencyKey, a *fiber.Error with a 4xx that would discard a write becomes 500: see docs/http-middleware.md#denials-after-a-write.
 //
 // The package imports only Fiber, GORM, the standard library, and the packages idempotency, webhook and verdict.
 package idempotencyfiber
