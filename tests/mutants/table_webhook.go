@@ -148,6 +148,22 @@ var webhookMutants = []mutant{
 		tests: []string{"TestDeliverToEachSender"},
 	},
 	{
+		name:  "client-error-discards-a-write",
+		file:  "webhook/router.go",
+		old:   "rec.failure.refused = rec.refuses(status)",
+		new:   "",
+		pkg:   "tests/webhook",
+		tests: []string{"TestDenialThatWouldDiscardAWriteIsRefused"},
+	},
+	{
+		name:  "refused-event-is-not-listed",
+		file:  "webhook/endpoint.go",
+		old:   "case e.recordFailure == nil:",
+		new:   "case true:",
+		pkg:   "tests/inbox",
+		tests: []string{"TestEventWithAnUnnamedQueryIsListedAsFailed"},
+	},
+	{
 		name:  "handshake-carries-an-event",
 		file:  "webhook/event_id.go",
 		old:   "len(body) == 0 && h.sender.Handshake(r)",
