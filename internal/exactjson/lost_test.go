@@ -75,7 +75,7 @@ func (masked) MarshalJSON() ([]byte, error) { return []byte(`"***"`), nil }
 
 // tree restores the references to its parents.
 type tree struct {
-	Child  *tree
+	Child  *tree `json:"child"`
 	parent *tree
 }
 

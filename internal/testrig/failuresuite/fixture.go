@@ -150,8 +150,8 @@ func (c *cell) writeOnSecondPool(tx *gorm.DB) error {
 }
 
 // call makes an inner call for an event that belongs to the cell.
-func (c *cell) call(tx *gorm.DB, suffix string, handler func(*gorm.DB) error) error {
-	_, err := idempotency.Do(tx, innerSource, c.id+suffix, []byte(Payload), handler)
+func (c *cell) call(tx *gorm.DB, handler func(*gorm.DB) error) error {
+	_, err := idempotency.Do(tx, innerSource, c.id+"-inner", []byte(Payload), handler)
 	return err
 }
 
