@@ -76,6 +76,7 @@ func (masked) MarshalJSON() ([]byte, error) { return []byte(`"***"`), nil }
 // tree restores the references to its parents.
 type tree struct {
 	Child  *tree `json:"child"`
+	Parent *tree `json:"-"`
 	parent *tree
 }
 
@@ -83,6 +84,7 @@ func (t *tree) UnmarshalJSON(text []byte) error {
 	type plain tree
 	err := json.Unmarshal(text, (*plain)(t))
 	if t.Child != nil {
+		t.Child.Parent = t
 		t.Child.parent = t
 	}
 	return err
@@ -133,6 +135,7 @@ func TestEqualValuesLoseNothing(t *testing.T) {
 	now := time.Now()
 	localZero := time.Time{}.In(time.FixedZone("", 3600))
 	root := &tree{Child: &tree{}}
+	root.Child.Parent = root
 	root.Child.parent = root
 	type day struct{ time.Time }
 	type guarded struct {
