@@ -5,7 +5,7 @@ var recoveryMutants = []mutant{
 	{
 		name:  "inbox-attempt-is-also-a-failure",
 		file:  "failures.go",
-		old:   " || failurelog.IsOmitted(r.ctx, key)",
+		old:   " || failurelog.IsOmitted(r.ctx, key, result.Err)",
 		new:   "",
 		pkg:   "tests/triage",
 		tests: []string{"TestBacklogCountsEachEventOnce"},

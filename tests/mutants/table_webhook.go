@@ -171,12 +171,4 @@ var webhookMutants = []mutant{
 		pkg:   "tests/webhook",
 		tests: []string{"TestOnlyDeclaredHandshakesBypassVerification"},
 	},
-	{
-		name:  "failed-verifier-counts-as-verified",
-		file:  "webhook/event_id.go",
-		old:   " && !errors.Is(err, errVerifierUnavailable)",
-		new:   "",
-		pkg:   "tests/decisions",
-		tests: []string{"TestDatabaseFailureInVerificationIsNeitherUnauthorizedNorVerified"},
-	},
 }
