@@ -1,6 +1,6 @@
 // Package callopt has the options of a call that only the library's own packages may set.
 //
-// It may import the packages delivery and endpointkey.
+// It may import the packages delivery, endpointkey and store.
 package callopt
 
 import (
@@ -8,6 +8,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/delivery"
 	"github.com/gorm-idempotency/idempotency/internal/endpointkey"
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Settings apply to one call.
@@ -20,6 +21,9 @@ type Settings struct {
 
 	// Earlier has the IDs under which the event may have been stored before.
 	Earlier Earlier
+
+	// Message is the inbox's row of the event. It is deleted when the key commits.
+	Message *store.ReceivedMessage
 
 	// Group lets concurrent deliveries of the inbox share their statements.
 	Group delivery.Group

@@ -27,7 +27,7 @@ type Executor struct {
 	// PrepareStmt reports that Conn is the transaction of a handle with GORM's setting of that name. The Executor bypasses it.
 	PrepareStmt bool
 
-	// Guard checks the queries that have arguments. It may be nil.
+	// Guard checks the statements that have arguments. It may be nil.
 	Guard QueryGuard
 
 	// Expected reports whether the caller recovers from an error, which is then not logged as one. It may be nil.
@@ -43,7 +43,10 @@ func (e Executor) Exec(ctx context.Context, query string, args ...any) (int64, e
 // Result is like Exec, and also returns the driver's result.
 func (e Executor) Result(ctx context.Context, query string, args ...any) (result sql.Result, rows int64, err error) {
 	began := time.Now()
-	result, err = e.Conn.ExecContext(ctx, query, args...)
+	err = e.guard(ctx, query, args, func(conn gorm.ConnPool) (err error) {
+		result, err = conn.ExecContext(ctx, query, args...)
+		return err
+	})
 	if err == nil {
 		rows, err = result.RowsAffected()
 	}
@@ -56,21 +59,25 @@ func (e Executor) Result(ctx context.Context, query string, args ...any) (result
 // There is no QueryRow: if preparing fails, GORM's statement cache returns a row whose Scan panics.
 func (e Executor) Query(ctx context.Context, scan func(*sql.Rows) error, query string, args ...any) error {
 	began := time.Now()
-	count, err := e.scanGuarded(ctx, scan, query, args)
+	var count int64
+	err := e.guard(ctx, query, args, func(conn gorm.ConnPool) (err error) {
+		count, err = ScanRows(ctx, conn, scan, query, args...)
+		return err
+	})
 	e.Trace(ctx, began, query, count, err)
 	return err
 }
 
-func (e Executor) scanGuarded(ctx context.Context, scan func(*sql.Rows) error, query string, args []any) (int64, error) {
+// guard calls send with the connection on which the statement must run.
+func (e Executor) guard(ctx context.Context, query string, args []any, send func(gorm.ConnPool) error) error {
 	if e.Guard == nil || len(args) == 0 {
-		return ScanRows(ctx, e.Conn, scan, query, args...)
+		return send(e.Conn)
 	}
 	target, err := e.Guard.GuardQuery(ctx, e.Pool, e.Conn, query)
 	if err != nil {
-		return 0, err
+		return err
 	}
-	count, err := ScanRows(ctx, target.Conn, scan, query, args...)
-	return count, target.Finish(err)
+	return target.Finish(send(target.Conn))
 }
 
 // ScanRows is [Executor.Query] without logging. It returns the number of rows.

@@ -69,7 +69,7 @@ func (r *statementRecorder) recordWorker(t *testing.T, pool *sql.DB, keys store.
 	ordered := message
 	ordered.OrderingKey = "customer"
 	reservation := store.Reservation{MessageID: id, From: now, Until: now}
-	completion := store.Completion{MessageID: id, ReceivedAt: now, Digest: id.BodyHash[:]}
+	completion := store.Completion{ReceivedMessage: store.ReceivedMessage{MessageID: id, ReceivedAt: now}, Digest: id.BodyHash[:]}
 
 	call := func(method string, send func() error) {
 		r.method = method

@@ -76,8 +76,8 @@ func WithClaim(ctx context.Context) context.Context { return withHint(ctx, claim
 func ClaimFollows(ctx context.Context) bool { return consume(ctx, claimHint) }
 
 // WithCommit is the hint for an ExecContext that is immediately followed by Commit. The driver may defer the statement
-// until then. It reports one affected row without asking the server, so the statement must fail unless it changes
-// exactly one row. It is harmless if a wrapping driver drops the hint.
+// until then. It reports one affected row without asking the server, so a statement whose count matters must fail
+// unless it changes exactly one row. It is harmless if a wrapping driver drops the hint.
 func WithCommit(ctx context.Context) context.Context { return withHint(ctx, commitHint) }
 
 // CommitFollows consumes the hint of WithCommit, and reports whether there was one.

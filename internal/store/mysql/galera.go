@@ -25,7 +25,7 @@ import (
 // and checks that the transaction is still open before it runs. A later check would miss a stored function that writes.
 // Turning autocommit off is no alternative: a handler could still skip an event because it misses a row that it has written.
 //
-// The queries of a handler, and of a joined claim, get here through package sharedtx. The library's other queries get here
+// The queries of a handler, and of a joined claim, get here through package sharedtx. The library's other statements get here
 // through guarded. The application's queries in its own transaction never get here, so checkCallerTx keeps keys and messages
 // out of a transaction that prepares them.
 
@@ -105,7 +105,7 @@ func checkAfterResult(ctx context.Context, tx gorm.ConnPool) error {
 	return nil
 }
 
-// guarded keeps the library's own queries from hiding the rollback of e's transaction. With the plain driver, they are
+// guarded keeps the library's own statements from hiding the rollback of e's transaction. With the plain driver, they are
 // not prepared in the first place.
 func guarded(e store.Executor) store.Executor {
 	if hasPlainDriver(e.Pool) {

@@ -11,8 +11,9 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// pipelinedTx is a standaloneTx on a connection of package pipeline. BEGIN is sent with the claim and COMMIT with the
-// response. ROLLBACK is sent with the lookup, because a duplicate has nothing more to do in the transaction.
+// pipelinedTx is a standaloneTx on a connection of package pipeline. BEGIN is sent with the claim, and COMMIT with the
+// response or the deletion of a message. ROLLBACK is sent with the lookup, because a duplicate has nothing more to do in the
+// transaction.
 type pipelinedTx struct{ standaloneTx }
 
 // Begin implements store.Beginner.
@@ -72,15 +73,29 @@ func (t *pipelinedTx) Find(key store.Key) (*store.Row, error) {
 	return row, retryIfUnsent(err)
 }
 
-// Commit implements store.Tx. The UPDATE is sent with COMMIT, before its row count can be checked. It is therefore
-// written to fail unless it changes exactly one row.
+// Commit implements store.Tx.
 func (t *pipelinedTx) Commit(key store.Key, response store.Response) error {
-	if response.Status == 0 || t.store.session.switchesRole.Load() {
-		return t.standaloneTx.Commit(key, response)
+	mayHaveOtherRole := t.store.session.switchesRole.Load()
+	switch {
+	case mayHaveOtherRole:
+	case response.Status != 0:
+		if err := t.deleteMessage(); err != nil {
+			return err
+		}
+		// The row count arrives too late to be checked, so this UPDATE fails unless it changes exactly one row.
+		return t.commitAfter(t.statements.CompleteOne, t.bindResponse(response), responseError)
+	case t.message != nil:
+		messages := t.store.inbox()
+		query, args := messages.completeStatement(*t.message)
+		return t.commitAfter(query, args, messages.completionError)
 	}
+	return t.standaloneTx.Commit(key, response)
+}
+
+// commitAfter sends a statement and COMMIT in one round trip. explain wraps an error of the statement.
+func (t *pipelinedTx) commitAfter(query string, args []any, explain func(error) error) error {
 	began := time.Now()
-	query := t.statements.CompleteOne
-	_, err := t.executor.Conn.ExecContext(pipehint.WithCommit(t.ctx), query, t.bindResponse(response)...)
+	_, err := t.executor.Conn.ExecContext(pipehint.WithCommit(t.ctx), query, args...)
 	if err == nil {
 		if err := t.ctx.Err(); err != nil {
 			return fmt.Errorf("idempotency: before the commit: %w", err)
@@ -93,11 +108,15 @@ func (t *pipelinedTx) Commit(key store.Key, response store.Response) error {
 	}
 
 	t.executor.Trace(t.ctx, began, query, 0, t.store.session.watchError(err))
-	commitFailed := t.commitSent && !errors.Is(err, pipehint.ErrLastStatement)
-	switch {
-	case commitFailed:
+	if commitFailed := t.commitSent && !errors.Is(err, pipehint.ErrLastStatement); commitFailed {
 		return t.store.CommitError(err)
-	case isNotOneRow(err):
+	}
+	return explain(err)
+}
+
+// responseError wraps an error of Statements.CompleteOne.
+func responseError(err error) error {
+	if isNotOneRow(err) {
 		return errNotOneRow(errors.New("expected exactly 1 row to match the claimed key"))
 	}
 	return statementError(opStoreResponse, err)
