@@ -120,10 +120,10 @@ func TestRoundTripsOfEachEntryPoint(t *testing.T) {
 		{name: "quoted Idempotency-Key", postgres: 7, pipelined: 4, mysql: 8, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
 			return viaMiddleware(db, strconv.Quote(id))
 		}},
-		{name: "inbox", postgres: 10, pipelined: 8, mysql: 30, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
+		{name: "inbox", postgres: 10, pipelined: 8, mysql: 27, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
 			return errors.Join(in.Add(db, inbox.Message{Source: "inbox", ID: id}), in.RunOnce(t.Context()))
 		}},
-		{name: "outbox", postgres: 6, pipelined: 6, mysql: 30, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
+		{name: "outbox", postgres: 6, pipelined: 6, mysql: 27, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
 			return errors.Join(in.Add(db, inbox.Message{Source: "outbox", ID: id}), in.RunOnce(t.Context()))
 		}},
 	}

@@ -77,7 +77,9 @@ func TestWorkersRecoverFromASilentEndOfTransaction(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			eachSilentApp(t, testdb.MySQL, func(t *testing.T, a *app, link *silentlink.Link) {
-				a.add("a", "b")
+				large := inbox.Message{Source: jobs, ID: "a", Body: make([]byte, 1<<17)} // A reservation does not read it.
+				requireNoError(t, a.Add(a.db, large))
+				a.add("b")
 				link.SilenceAt(c.requests...)
 				a.runFor(2 * time.Minute)
 				a.requireLogged(c.wantLogged, 1)

@@ -197,7 +197,7 @@ func testInboxCancel(f inboxFixture) {
 	reserve := func(due store.DueMessage, duration time.Duration) bool {
 		reserved, err := f.inbox.Reserve(f.ctx, f.e, due.MessageID, due.RunAt, due.RunAt.Add(duration))
 		f.noError("Reserve", err)
-		return reserved
+		return reserved.OK
 	}
 	wantCancelled := func(batch store.Batch, want int64) {
 		cancelled, err := f.inbox.Cancel(f.ctx, f.e, batch)
