@@ -128,7 +128,7 @@ func (b *bench) entryPointCells(s *fixture, e entryPoint) ([]spread, error) {
 
 // compareSides returns the measurements of the baseline and of the library.
 func (b *bench) compareSides(s *fixture, e entryPoint, sh shape) (_ [][]float64, err error) {
-	t := &trial{shape: sh, fixture: s, db: s.libraries[0].db, hand: s.handWritten, items: lineItems(sh.payloadBytes)}
+	t := &trial{shape: sh, fixture: s, db: s.recommended().db, hand: s.handWritten, items: lineItems(sh.payloadBytes)}
 	defer func() { err = errors.Join(err, t.close()) }()
 	both, err := e.open(t)
 	if err != nil {

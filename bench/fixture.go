@@ -49,6 +49,8 @@ type fixture struct {
 
 	// dialector opens the database with the driver's defaults.
 	dialector func() gorm.Dialector
+	// recommendedDialector is like dialector, but pipelines on PostgreSQL, as the README does.
+	recommendedDialector func() gorm.Dialector
 	// directDialector is like dialector, but bypasses the proxy.
 	directDialector func() gorm.Dialector
 	// proxy is nil if the condition has no delay.
@@ -116,6 +118,7 @@ func (s *fixture) open(e engine) error {
 		address = s.proxy.address()
 	}
 	s.dialector = func() gorm.Dialector { return at.dialector(address) }
+	s.recommendedDialector = s.dialector
 	s.directDialector = func() gorm.Dialector { return at.dialector(at.address) }
 
 	plain, err := s.connect(s.dialector())
@@ -134,8 +137,12 @@ func (s *fixture) open(e engine) error {
 	if at.pipelined == nil {
 		return nil
 	}
-	return s.addLibrary(s.product.name+" pipelined", at.pipelined(address))
+	s.recommendedDialector = func() gorm.Dialector { return at.pipelined(address) }
+	return s.addLibrary(s.product.name+" pipelined", s.recommendedDialector())
 }
+
+// recommended returns the library that recommendedDialector has opened.
+func (s *fixture) recommended() library { return s.libraries[len(s.libraries)-1] }
 
 func (s *fixture) addLibrary(name string, dialector gorm.Dialector) error {
 	db, err := s.connect(dialector)

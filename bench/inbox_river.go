@@ -78,7 +78,7 @@ func (b *bench) compareQueues(s *fixture, workers int, drain drainFunc) ([]sprea
 	if err := errors.Join(s.migrateInbox(), migrateRiver(pool)); err != nil {
 		return nil, err
 	}
-	db := s.libraries[0].db
+	db := s.recommended().db
 	rateOf := func(q jobQueue) variant {
 		jobs := b.riverBacklog(workers) / 4 // The warm-up needs no full backlog.
 		return func() (float64, error) {
