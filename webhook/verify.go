@@ -3,7 +3,6 @@ package webhook
 import (
 	"crypto/hmac"
 	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"hash"
@@ -73,7 +72,7 @@ func mismatchError(header http.Header, name, signedURL string) error {
 // redelivery with a new timestamp.
 const timestampTolerance = 5 * time.Minute
 
-// timestampedSignature is a request's hexadecimal HMAC-SHA256 of a timestamp and the body.
+// timestampedSignature is a request's HMAC-SHA256 of a timestamp and the body.
 type timestampedSignature struct {
 	// timestamp is the time of signing, in Unix seconds.
 	timestamp string
@@ -81,8 +80,10 @@ type timestampedSignature struct {
 	// signedPrefix precedes the body in the signed data. It contains the timestamp.
 	signedPrefix string
 
-	// scheme precedes the hexadecimal digits of a signature, for example "v1=".
+	// scheme precedes an encoded signature, for example "v1=".
 	scheme string
+
+	encode func([]byte) string
 
 	// candidates are the values from the request. One of them must be a valid signature.
 	candidates []string
@@ -101,7 +102,7 @@ func (s timestampedSignature) verify(body []byte, secrets []string) error {
 		return fmt.Errorf("the signature's timestamp is %v in the future: check the server's clock", age.Abs().Round(time.Second))
 	}
 	for _, secret := range secrets {
-		want := s.scheme + hex.EncodeToString(hmacSum(sha256.New, secret, s.signedPrefix, body))
+		want := s.scheme + s.encode(hmacSum(sha256.New, secret, s.signedPrefix, body))
 		if containsConstantTime(s.candidates, want) {
 			return nil
 		}

@@ -29,8 +29,7 @@ func copiesOfLargeBody(run func()) float64 {
 func TestPresetsDoNotCopyTheBody(t *testing.T) {
 	body := []byte(largeBody)
 	for name, s := range senders {
-		verifiesWithLibrary := name == "standard" || name == "svix" || name == "gitlab" // That of Standard Webhooks copies the body.
-		if s.sender.Verify == nil || verifiesWithLibrary {
+		if s.sender.Verify == nil {
 			continue
 		}
 		r := httptest.NewRequest(http.MethodPost, "/", nil)
