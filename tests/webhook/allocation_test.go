@@ -70,3 +70,15 @@ func TestIdempotencyKeyAllocatesNoMoreThanReadingTheBody(t *testing.T) {
 		}
 	})
 }
+
+func TestFieldIDDoesNotCopyNestedObjects(t *testing.T) {
+	body := []byte(`{"data":{"object":` + largeBody + `}}`)
+	copies := copiesOfLargeBody(func() {
+		if id, err := webhook.FieldID("/data/object/id")(nil, body); id != "a" {
+			t.Errorf("got %q and %v, want a", id, err)
+		}
+	})
+	if copies > 0.5 {
+		t.Errorf("got %.1f copies of the body, want none", copies)
+	}
+}
