@@ -3,22 +3,9 @@ package pipeline
 import (
 	"context"
 	"database/sql/driver"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 )
-
-// isBatchable reports whether a statement can be queued in a batch: it must be a single command, without pgx's
-// per-query options.
-func isBatchable(query string, args []driver.NamedValue) bool {
-	if len(args) > 0 {
-		switch args[0].Value.(type) {
-		case pgx.QueryExecMode, pgx.QueryResultFormats, pgx.QueryResultFormatsByOID:
-			return false
-		}
-	}
-	return !strings.Contains(query, ";")
-}
 
 // newBatch returns a batch of the pending statements followed by query.
 func (c *conn) newBatch(query string, args []driver.NamedValue) *pgx.Batch {

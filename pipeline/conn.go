@@ -25,9 +25,23 @@ type conn struct {
 	// pending holds the BEGIN or savepoint statements that must be sent before the next statement of tx.
 	pending []string
 
-	// executed holds the statements that have run outside a batch. The value reports whether a batch would return the
-	// same rows.
-	executed map[string]bool
+	// executed holds the statements that have run outside a batch.
+	executed map[string]*executedStatement
+
+	mode pgx.QueryExecMode
+
+	// tracerMissesBatches reports that the application's tracer would not see the statements of a batch.
+	tracerMissesBatches bool
+}
+
+func newConn(inner *stdlib.Conn) *conn {
+	config := inner.Conn().Config()
+	return &conn{pgxConn: inner, mode: config.DefaultQueryExecMode, tracerMissesBatches: missesBatches(config.Tracer)}
+}
+
+func missesBatches(tracer pgx.QueryTracer) bool {
+	_, tracesBatches := tracer.(pgx.BatchTracer)
+	return tracer != nil && !tracesBatches
 }
 
 // pgxConn is an alias for embedding. A field named Conn would hide the method Conn, which callers of sql.Conn.Raw use.
@@ -45,7 +59,7 @@ var beginStatements = map[sql.IsolationLevel]string{
 // BeginTx implements driver.ConnBeginTx. If a claim follows, it defers BEGIN until the first statement.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
 	begin, supported := beginStatements[sql.IsolationLevel(opts.Isolation)]
-	deferBegin := supported && !opts.ReadOnly && pipehint.ClaimFollows(ctx)
+	deferBegin := supported && !opts.ReadOnly && !c.tracerMissesBatches && pipehint.ClaimFollows(ctx)
 	if !deferBegin {
 		return c.pgxConn.BeginTx(ctx, opts)
 	}
@@ -64,7 +78,8 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 		return c.pgxConn.QueryContext(ctx, query, args)
 	}
 	beginIsPending := c.isIdle()
-	canFollowSavepoint := c.executed[query] && isBatchable(query, args)
+	known := c.executed[query]
+	canFollowSavepoint := known != nil && known.hasBatchableRows && c.canBatch(query, args)
 	if beginIsPending || canFollowSavepoint {
 		return c.queryBatch(ctx, c.newBatch(query, args), query)
 	}
@@ -72,14 +87,16 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 	if err := c.flush(ctx); err != nil {
 		return nil, err
 	}
+	described, err := c.describe(ctx, query, args)
+	if err != nil {
+		return nil, err
+	}
 	rows, err := c.pgxConn.QueryContext(ctx, query, args)
 	if err != nil {
 		return nil, err
 	}
-	c.markExecuted(query)
-	if hasBatchableColumns(rows) {
-		c.executed[query] = true
-	}
+	described.hasBatchableRows = hasBatchableColumns(rows)
+	c.markExecuted(query, described)
 	return rows, nil
 }
 
@@ -87,7 +104,7 @@ func (c *conn) QueryContext(ctx context.Context, query string, args []driver.Nam
 func (c *conn) queryAndRollBack(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
 	// If BEGIN has not been sent, the query can run as an implicit transaction. The exception is describe_exec, whose
 	// two steps a connection pooler could send to different servers.
-	if c.isIdle() && c.Conn().Config().DefaultQueryExecMode != pgx.QueryExecModeDescribeExec {
+	if c.isIdle() && c.mode != pgx.QueryExecModeDescribeExec {
 		c.pending = nil
 		rows, err := c.pgxConn.QueryContext(ctx, query, args)
 		if err != nil {
@@ -123,7 +140,7 @@ func (c *conn) ExecContext(ctx context.Context, query string, args []driver.Name
 
 // execAfterPending executes the pending statements and then query, in one batch if possible.
 func (c *conn) execAfterPending(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
-	if _, ok := c.executed[query]; ok && isBatchable(query, args) {
+	if c.canBatch(query, args) {
 		rows, err := c.sendBatch(ctx, c.newBatch(query, args), query)
 		if err != nil {
 			return nil, err
@@ -134,11 +151,15 @@ func (c *conn) execAfterPending(ctx context.Context, query string, args []driver
 	if err := c.flush(ctx); err != nil {
 		return nil, err
 	}
+	described, err := c.describe(ctx, query, args)
+	if err != nil {
+		return nil, err
+	}
 	result, err := c.pgxConn.ExecContext(ctx, query, args)
 	if err != nil {
 		return nil, err
 	}
-	c.markExecuted(query)
+	c.markExecuted(query, described)
 	return result, nil
 }
 
@@ -165,21 +186,6 @@ func (c *conn) flush(ctx context.Context) error {
 	}
 	c.pending = nil
 	return nil
-}
-
-// maxExecuted limits the size of conn.executed. It equals the default capacity of pgx's statement cache.
-const maxExecuted = 512
-
-// markExecuted records that query has run outside a batch. Only then may it share a batch with a savepoint: pgx prepares
-// the whole batch before it executes anything, so a statement that fails to prepare would abort the transaction before
-// the savepoint exists.
-func (c *conn) markExecuted(query string) {
-	if c.executed == nil || len(c.executed) == maxExecuted {
-		c.executed = make(map[string]bool)
-	}
-	if _, ok := c.executed[query]; !ok {
-		c.executed[query] = false
-	}
 }
 
 // isIdle reports whether the server has no open transaction on the connection.

@@ -11,6 +11,9 @@ import (
 )
 
 // Open is like Open in gorm.io/driver/postgres, but enables pipelining.
+//
+// After gorm.Open, the handle's Dialector is the driver's own *postgres.Dialector. Passing that to gorm.Open again
+// opens a pool without pipelining.
 func Open(dsn string) gorm.Dialector { return New(postgres.Config{DSN: dsn}) }
 
 // New is like New in gorm.io/driver/postgres, with the same settings, but enables pipelining.
@@ -30,6 +33,7 @@ func (d dialector) Initialize(db *gorm.DB) error {
 	if err := d.Dialector.Initialize(db); err != nil {
 		return err
 	}
+	db.Dialector = &d.Dialector // Plugins assert this type, for example to read the DSN.
 	if d.Conn != nil {
 		return nil
 	}
@@ -57,7 +61,7 @@ func (c poolConnector) Connect(ctx context.Context) (driver.Conn, error) {
 	connected := make(chan *borrowedConn)
 	go borrowed.Raw(func(raw any) error { //nolint:errcheck // It only returns the error below.
 		closed, release := context.WithCancel(context.Background())
-		connected <- &borrowedConn{conn: &conn{pgxConn: raw.(*stdlib.Conn)}, release: release}
+		connected <- &borrowedConn{conn: newConn(raw.(*stdlib.Conn)), release: release}
 		<-closed.Done()
 		return driver.ErrBadConn // This removes the connection from the pool.
 	})

@@ -23,13 +23,15 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
 // These tests cover only what is specific to pipelining. .ci/run also runs the library's main suite with pipelining.
+
+// NewDatabase is gormtest.DSN. TestMain sets it from outside the package, because gormtest imports this one.
+var NewDatabase func(testing.TB) string
 
 type order struct {
 	ID      uint
@@ -40,7 +42,7 @@ type order struct {
 func open(t *testing.T, configure func(*pgx.ConnConfig)) (*gorm.DB, *sql.DB) {
 	t.Helper()
 	testpg.Require(t)
-	config, err := pgx.ParseConfig(gormtest.DSN(t))
+	config, err := pgx.ParseConfig(NewDatabase(t))
 	must(t, err)
 	if configure != nil {
 		configure(config)
@@ -429,7 +431,7 @@ func describeReturning(t *testing.T, tx *sql.Tx, value string) string {
 		must(t, rows.Scan(&got))
 	}
 	must(t, rows.Err())
-	return fmt.Sprintf("%T %#v of %s for %v in %s", got, got, types[0].DatabaseTypeName(), types[0].ScanType(), types[0].Name())
+	return fmt.Sprintf("%T %#v in %+v", got, got, *types[0])
 }
 
 // A failed write through the application's own handle rolls back only itself, whether the server rejected it or never
@@ -503,7 +505,7 @@ func (c fakeConnector) Connect(ctx context.Context) (driver.Conn, error) {
 func TestOtherPools(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
-	shared, err := pgxpool.New(t.Context(), gormtest.DSN(t))
+	shared, err := pgxpool.New(t.Context(), NewDatabase(t))
 	must(t, err)
 	t.Cleanup(shared.Close)
 	pgxConnector := stdlib.GetConnector(*shared.Config().ConnConfig)
@@ -540,7 +542,7 @@ func TestOtherPools(t *testing.T) {
 func TestBorrowedConnections(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
-	inner, err := sql.Open("pgx", gormtest.DSN(t))
+	inner, err := sql.Open("pgx", NewDatabase(t))
 	must(t, err)
 	pool := OpenDB(poolConnector{DB: inner})
 	must(t, pool.Ping())

@@ -4,6 +4,7 @@ import (
 	"database/sql/driver"
 	"fmt"
 	"io"
+	"math"
 	"reflect"
 	"strings"
 	"time"
@@ -17,6 +18,7 @@ import (
 type bufferedRows struct {
 	columns   []string
 	types     []string
+	modifiers []int64
 	remaining [][]driver.Value
 	affected  int64
 }
@@ -72,6 +74,7 @@ func readRows(types *pgtype.Map, results pgx.BatchResults) (*bufferedRows, error
 		codecs = append(codecs, dataType.Codec)
 		buffered.columns = append(buffered.columns, field.Name)
 		buffered.types = append(buffered.types, strings.ToUpper(dataType.Name))
+		buffered.modifiers = append(buffered.modifiers, int64(field.TypeModifier))
 	}
 	for rows.Next() {
 		rawValues := rows.RawValues()
@@ -99,6 +102,35 @@ func (r *bufferedRows) ColumnTypeDatabaseTypeName(index int) string { return r.t
 
 // ColumnTypeScanType implements driver.RowsColumnTypeScanType. GORM uses it to scan into maps.
 func (r *bufferedRows) ColumnTypeScanType(index int) reflect.Type { return scanTypes[r.types[index]] }
+
+// noModifier is the type modifier of a column that was declared without a length or a precision.
+const noModifier = -1
+
+// ColumnTypeLength implements driver.RowsColumnTypeLength.
+func (r *bufferedRows) ColumnTypeLength(index int) (length int64, ok bool) {
+	const headerSize = 4 // The modifier of a varchar includes it.
+	switch r.types[index] {
+	case "BYTEA", "TEXT", "VARCHAR":
+		if r.modifiers[index] == noModifier {
+			return math.MaxInt64, true
+		}
+		return r.modifiers[index] - headerSize, true
+	}
+	return 0, false
+}
+
+// ColumnTypePrecisionScale implements driver.RowsColumnTypePrecisionScale.
+func (r *bufferedRows) ColumnTypePrecisionScale(index int) (precision, scale int64, ok bool) {
+	const microsecondDigits = 6
+	switch r.types[index] {
+	case "TIMESTAMP", "TIMESTAMPTZ":
+		if r.modifiers[index] == noModifier {
+			return 0, microsecondDigits, true
+		}
+		return 0, r.modifiers[index], true
+	}
+	return 0, 0, false
+}
 
 // Close implements driver.Rows.
 func (r *bufferedRows) Close() error { return nil }
