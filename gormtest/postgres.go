@@ -8,7 +8,9 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
 
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 	"github.com/gorm-idempotency/idempotency/internal/store/postgres"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // postgresDialect is the dialect of PostgreSQL. It needs the pgx driver.
@@ -23,10 +25,21 @@ func (postgresDialect) openPool(r *Recorder) (*sql.DB, error) {
 	if err != nil {
 		return nil, err
 	}
+	pipelines := isPipelined(r.userPool, config.Tracer)
 	config.RuntimeParams["application_name"] = r.id
 	config.Tracer = pgxTracer{recorder: r}
 	config.BuildFrontend = crashingFrontend(r)
+	if pipelines {
+		return pipeline.OpenDB(stdlib.GetConnector(*config)), nil
+	}
 	return stdlib.OpenDB(*config), nil
+}
+
+// isPipelined reports whether a pool sends batches. Package pipeline sends none that the pool's tracer would miss.
+func isPipelined(pool *sql.DB, tracer pgx.QueryTracer) bool {
+	_, followsHints := pool.Driver().(pipehint.Driver)
+	_, tracesBatches := tracer.(pgx.BatchTracer)
+	return followsHints && (tracer == nil || tracesBatches)
 }
 
 func (postgresDialect) canOverlapHandlers(*Recorder) bool { return true }
@@ -77,3 +90,21 @@ func (t pgxTracer) TraceQueryEnd(ctx context.Context, conn *pgx.Conn, data pgx.T
 		t.recorder.recordClaim(conn.PgConn().PID(), key)
 	}
 }
+
+// TraceBatchStart implements pgx.BatchTracer. A batch is one request, so all of its statements are reported before any is sent.
+func (t pgxTracer) TraceBatchStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceBatchStartData) context.Context {
+	for _, query := range data.Batch.QueuedQueries {
+		t.TraceQueryStart(ctx, conn, pgx.TraceQueryStartData{SQL: query.SQL, Args: query.Arguments})
+	}
+	return ctx
+}
+
+// TraceBatchQuery implements pgx.BatchTracer.
+func (t pgxTracer) TraceBatchQuery(_ context.Context, conn *pgx.Conn, data pgx.TraceBatchQueryData) {
+	if t.recorder.isClaim(data.SQL) && data.CommandTag.RowsAffected() > 0 {
+		t.recorder.recordClaim(conn.PgConn().PID(), claimedKeyOf(data.Args))
+	}
+}
+
+// TraceBatchEnd implements pgx.BatchTracer.
+func (pgxTracer) TraceBatchEnd(context.Context, *pgx.Conn, pgx.TraceBatchEndData) {}

@@ -57,7 +57,7 @@ func TestToolsFindWrongHandlers(t *testing.T) {
 	}
 }
 
-// The tools keep the handle's configuration, but send each statement separately.
+// The tools keep the handle's configuration.
 func TestToolsWorkOnAnyHandle(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)

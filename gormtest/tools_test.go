@@ -2,6 +2,7 @@ package gormtest
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"net/http"
@@ -12,12 +13,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/stdlib"
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
@@ -37,6 +41,35 @@ func openShopWith(t testing.TB, server postgres.Config, settings gorm.Config, co
 		t.Fatal(err)
 	}
 	return createShopTables(t, db)
+}
+
+// A pipelined duplicate needs no transaction, so its statements show how the recorder's connections work.
+func TestToolsPipelineLikeTheHandle(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	for _, pipelined := range []bool{false, true} {
+		config, err := pgx.ParseConfig(DSN(t))
+		if err != nil {
+			t.Fatal(err)
+		}
+		openDB := sql.OpenDB
+		if pipelined {
+			openDB = pipeline.OpenDB
+		}
+		db := openShopWith(t, postgres.Config{Conn: openDB(stdlib.GetConnector(*config))}, gorm.Config{}, idempotency.Config{})
+		recorded := Record(t, db)
+		var sent int
+		for range 3 {
+			sent = len(recorded.Statements())
+			if _, err := deliver(t.Context(), recorded.DB(), 0); err != nil {
+				t.Fatal(err)
+			}
+		}
+		duplicate := recorded.Statements()[sent:]
+		if got := len(duplicate) == 1; got != pipelined {
+			t.Errorf("pipelined is %t, but a duplicate sent %+v", pipelined, duplicate)
+		}
+	}
 }
 
 func TestJournalLogsEveryChange(t *testing.T) {
