@@ -1,13 +1,13 @@
 package idempotency_test
 
 import (
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // Order is the model that the examples' handlers write.
@@ -22,7 +22,7 @@ func openDB() (gormDB *gorm.DB, done func()) { return openDBWith(idempotency.Con
 
 func openDBWith(config idempotency.Config) (gormDB *gorm.DB, done func()) {
 	tb := &testpg.ExampleTB{}
-	gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
+	gormDB, err := gorm.Open(pipeline.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
 	if err != nil {
 		panic(err)
 	}

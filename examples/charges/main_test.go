@@ -13,13 +13,13 @@ import (
 	"testing"
 	"time"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	_ "github.com/gorm-idempotency/idempotency/internal/testrig/testpg" // It removes the caller's PG* variables.
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // TestMain lets the test binary act as the API process.
@@ -72,7 +72,7 @@ func start(t *testing.T, dsn, bank string) (process *exec.Cmd, url string) {
 func TestKilledProcessChargesOnce(t *testing.T) {
 	t.Parallel()
 	dsn := gormtest.DSN(t)
-	gormDB, err := gorm.Open(postgres.Open(dsn), &gorm.Config{})
+	gormDB, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}

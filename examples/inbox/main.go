@@ -18,12 +18,12 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/migrations"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // poolSize covers four webhook handlers, four calls that record their results, the poll, the sweeper and HTTP requests.
@@ -43,7 +43,7 @@ func run() error {
 		}
 	}
 
-	gormDB, err := gorm.Open(postgres.Open(os.Getenv("DATABASE_URL")))
+	gormDB, err := gorm.Open(pipeline.Open(os.Getenv("DATABASE_URL")))
 	if err != nil {
 		return err
 	}

@@ -17,11 +17,11 @@ import (
 	"testing"
 	"time"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	_ "github.com/gorm-idempotency/idempotency/internal/testrig/testpg" // It removes the caller's PG* variables.
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // programVariable makes the test binary run the program, so that a test can send it a signal.
@@ -150,7 +150,7 @@ func (p *process) terminate(t *testing.T) {
 
 // newCounter returns a function that runs a query for one number.
 func newCounter(t *testing.T, dsn string) func(query string) int {
-	gormDB, err := gorm.Open(postgres.Open(dsn))
+	gormDB, err := gorm.Open(pipeline.Open(dsn))
 	must(t, err)
 	pool, err := gormDB.DB()
 	must(t, err)

@@ -17,20 +17,20 @@ import (
 	"testing"
 	"time"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/examples/shop"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // Prometheus scrapes the service, and returns data for each query of the dashboard.
 func TestDashboardHasData(t *testing.T) {
 	t.Parallel()
 	gormDB, page, err := instrument(func(config idempotency.Config) (*gorm.DB, error) {
-		gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
+		gormDB, err := gorm.Open(pipeline.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
 		if err != nil {
 			return nil, err
 		}

@@ -6,7 +6,6 @@ import (
 
 	"go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 	"gorm.io/plugin/opentelemetry/tracing"
@@ -14,6 +13,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/contrib/idempotencyotel"
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 type note struct{ Text string }
@@ -31,7 +31,7 @@ func TestWithGORMTracingPlugin(t *testing.T) {
 				tracing.NewPlugin(tracing.WithTracerProvider(provider), tracing.WithoutMetrics()),
 				idempotency.New(idempotencyotel.Instrument(idempotency.Config{}, idempotencyotel.WithTracerProvider(provider))),
 			}
-			gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
+			gormDB, err := gorm.Open(pipeline.Open(gormtest.DSN(t)), &gorm.Config{Logger: logger.Discard})
 			if err != nil {
 				t.Fatal(err)
 			}

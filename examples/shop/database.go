@@ -4,11 +4,11 @@ import (
 	"context"
 	"os"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 // Secret is the key with which the marketplace signs its webhooks.
@@ -24,7 +24,7 @@ func Open(config idempotency.Config) (*gorm.DB, error) {
 		}
 		dsn = server.DSN("postgres")
 	}
-	gormDB, err := gorm.Open(postgres.Open(dsn), &gorm.Config{})
+	gormDB, err := gorm.Open(pipeline.Open(dsn), &gorm.Config{})
 	if err != nil {
 		return nil, err
 	}

@@ -16,6 +16,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {
@@ -32,7 +33,7 @@ func openPostgres(text string) (*sql.DB, gorm.Dialector, error) {
 	}
 	connector := &postgresConnector{}
 	connector.Connector = stdlib.GetConnector(*config, stdlib.OptionAfterConnect(connector.track))
-	pool := sql.OpenDB(connector)
+	pool := pipeline.OpenDB(connector) // For the demo's deliveries. Other statements are passed to pgx unchanged.
 	return pool, gormpostgres.New(gormpostgres.Config{Conn: pool}), nil
 }
 
