@@ -37,9 +37,8 @@ func (postgresDialect) openPool(r *Recorder) (*sql.DB, error) {
 
 // isPipelined reports whether a pool sends batches. Package pipeline sends none that the pool's tracer would miss.
 func isPipelined(pool *sql.DB, tracer pgx.QueryTracer) bool {
-	_, followsHints := pool.Driver().(pipehint.Driver)
 	_, tracesBatches := tracer.(pgx.BatchTracer)
-	return followsHints && (tracer == nil || tracesBatches)
+	return pipehint.Supports(pool) && (tracer == nil || tracesBatches)
 }
 
 func (postgresDialect) canOverlapHandlers(*Recorder) bool { return true }

@@ -88,7 +88,7 @@ func TestSamePool(t *testing.T) {
 		db, pool := openDialector(t, newDialector(postgres.Config{DSN: dsn, OptionOpenDB: options}))
 		pool.SetMaxOpenConns(1)
 		must(t, deliver(db, "evt"))
-		seen := []any{pool.Stats(), connects, resets > 0}
+		seen := []any{pool.Driver() == stdlib.GetDefaultDriver(), pool.Stats(), connects, resets > 0}
 
 		pool.SetConnMaxLifetime(time.Nanosecond)
 		must(t, pool.Ping())

@@ -512,7 +512,7 @@ func TestOtherPools(t *testing.T) {
 	for name, pool := range map[string]*sql.DB{
 		"pgxpool":        OpenDB(stdlib.GetPoolConnector(shared)),
 		"another driver": OpenDB(fakeConnector{Connector: pgxConnector, driver: struct{ driver.Driver }{pgxConnector.Driver()}, wrapConns: true}),
-		"dropped hints":  sql.OpenDB(fakeConnector{Connector: pgxConnector, driver: pipeliningConnector{Connector: pgxConnector}.Driver()}),
+		"dropped hints":  OpenDB(fakeConnector{Connector: pgxConnector, driver: pgxConnector.Driver(), wrapConns: true}),
 	} {
 		pool.SetMaxIdleConns(0)
 		db, _ := openDialector(t, New(postgres.Config{Conn: pool}))
@@ -557,6 +557,9 @@ func TestBorrowedConnections(t *testing.T) {
 		t.Error("got a different pool, want the one in Config.Conn")
 	}
 	must(t, pool.Close())
+	if pipehint.Supports(pool) {
+		t.Error("the closed pool is still registered, so it cannot be freed")
+	}
 	if inner.Ping() == nil {
 		t.Error("the inner pool is open, want it closed")
 	}

@@ -9,18 +9,26 @@ package pipehint
 
 import (
 	"context"
-	"database/sql/driver"
+	"database/sql"
 	"errors"
+	"sync"
 	"sync/atomic"
 )
 
-// Driver is a driver whose connections support hints. The library checks for it first, because a hint costs an
-// allocation.
-type Driver interface {
-	driver.Driver
+// pools is the set of each open *sql.DB whose connections support hints. A pool's driver cannot carry that mark, because
+// applications assert its type.
+var pools sync.Map
 
-	// FollowsHints only marks the driver.
-	FollowsHints()
+// Register records that the connections of pool support hints. Call the result when the pool is closed.
+func Register(pool *sql.DB) (unregister func()) {
+	pools.Store(pool, nil)
+	return func() { pools.Delete(pool) }
+}
+
+// Supports reports whether pool is registered. The library checks that first, because a hint costs an allocation.
+func Supports(pool *sql.DB) bool {
+	_, ok := pools.Load(pool)
+	return ok
 }
 
 // ErrLastStatement is wrapped by the error of a Commit that the server did not execute: either it rejected the statement
