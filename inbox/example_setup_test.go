@@ -4,7 +4,6 @@ import (
 	"context"
 	"testing"
 
-	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
@@ -13,6 +12,7 @@ import (
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 
 func TestMain(m *testing.M) { testpg.MainWithExamples(m) }
@@ -30,7 +30,7 @@ type Order struct {
 // openInbox returns an inbox with the default Config, on a new database. done removes that database.
 func openInbox() (gormDB *gorm.DB, in *inbox.Inbox, done func()) {
 	tb := &testpg.ExampleTB{}
-	gormDB, err := gorm.Open(postgres.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
+	gormDB, err := gorm.Open(pipeline.Open(gormtest.DSN(tb)), &gorm.Config{Logger: logger.Discard})
 	check(err)
 	pool, err := gormDB.DB()
 	check(err)

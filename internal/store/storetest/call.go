@@ -151,7 +151,7 @@ func (c *call) claimParams() store.ClaimParams {
 func (c *call) standaloneBeginner() store.Beginner {
 	params := store.StandaloneParams{ClaimParams: c.claimParams(), Timeout: c.timeout}
 	if pool, ok := c.conn.(*sql.DB); ok {
-		_, params.Pipelined = pool.Driver().(pipehint.Driver)
+		params.Pipelined = pipehint.Supports(pool)
 	}
 	return c.store.Standalone(params)
 }
