@@ -41,6 +41,10 @@ func (t *tx) prepareUpdate() {
 	if _, known := t.store.updates.Load(pool); known {
 		return
 	}
+	if !t.store.preparing.TryLock() { // Otherwise each delivery that waits for a new pool would prepare it.
+		return
+	}
+	defer t.store.preparing.Unlock()
 	interpolates, err := interpolatesParams(t.ctx, pool)
 	if err != nil {
 		return
