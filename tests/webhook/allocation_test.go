@@ -1,6 +1,7 @@
 package webhook_test
 
 import (
+	"errors"
 	"io"
 	"net/http"
 	"net/http/httptest"
@@ -8,6 +9,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/webhook"
@@ -81,4 +84,63 @@ func TestFieldIDDoesNotCopyNestedObjects(t *testing.T) {
 	if copies > 0.5 {
 		t.Errorf("got %.1f copies of the body, want none", copies)
 	}
+}
+
+// memoryAfterGC returns the statistics of a heap without garbage.
+func memoryAfterGC() (stats runtime.MemStats) {
+	runtime.GC()
+	runtime.GC() // A sync.Pool keeps its contents for one more cycle.
+	runtime.ReadMemStats(&stats)
+	return stats
+}
+
+func TestIdempotencyKeyDoesNotKeepTheSQLOfWrites(t *testing.T) {
+	t.Run("sqlite", func(t *testing.T) {
+		const writes = 200
+		padding := strings.Repeat("x", 100_000)
+		respondAfter(t, open(t), func(db *gorm.DB) error {
+			before := memoryAfterGC()
+			for i := range writes {
+				if err := db.Exec("INSERT INTO payments (id) VALUES (?) /*"+padding+"*/", i).Error; err != nil {
+					return err
+				}
+			}
+			kept := int64(memoryAfterGC().HeapAlloc) - int64(before.HeapAlloc)
+			if perWrite := kept / writes; perWrite > 10_000 {
+				t.Errorf("got %d bytes kept for each write of %d, want at most 10000", perWrite, len(padding))
+			}
+			return nil
+		}, withStatus(http.StatusCreated))
+	})
+}
+
+func TestRollbacksBehindIdempotencyKeyAllocateLinearly(t *testing.T) {
+	errBadRow := errors.New("bad row")
+	bytesPerRow := func(t *testing.T, rows int) uint64 {
+		importRows := func(tx *gorm.DB) error {
+			for i := range rows {
+				err := tx.Transaction(func(tx *gorm.DB) error {
+					if err := tx.Exec("INSERT INTO payments (id) VALUES (?)", i).Error; err != nil || i%2 == 0 {
+						return err
+					}
+					return errBadRow
+				})
+				if err != nil && !errors.Is(err, errBadRow) {
+					return err
+				}
+			}
+			return nil
+		}
+		db := open(t)
+		before := memoryAfterGC()
+		respondAfter(t, db, func(db *gorm.DB) error { return db.Transaction(importRows) }, withStatus(http.StatusCreated))
+		return (memoryAfterGC().TotalAlloc - before.TotalAlloc) / uint64(rows)
+	}
+	t.Run("sqlite", func(t *testing.T) {
+		few := bytesPerRow(t, 200)
+		many := bytesPerRow(t, 3000)
+		if many > few*5/4 {
+			t.Errorf("got %d bytes per row for 3000 rows, want about the %d for 200", many, few)
+		}
+	})
 }
