@@ -37,9 +37,12 @@ func (r *Running) Begin() { r.handle.Store(uint64(Current())) }
 // End forgets the goroutine.
 func (r *Running) End() { r.handle.Store(0) }
 
+// IsCaller reports whether the calling goroutine is the recorded one.
+func (r *Running) IsCaller() bool { return Handle(r.handle.Load()) == Current() }
+
 // CallerID is [ID], but formats only one stack trace for all calls on the recorded goroutine.
 func (r *Running) CallerID() int64 {
-	if Handle(r.handle.Load()) != Current() {
+	if !r.IsCaller() {
 		return ID()
 	}
 	if r.id == 0 {

@@ -50,6 +50,18 @@ func (s *Subtx) entered(other *Subtx) bool {
 	return false
 }
 
+// rootGoroutine stands in for the ID of the goroutine that is running the root's handler. That goroutine sends most
+// statements, and finding a real ID formats a stack trace.
+const rootGoroutine = -1
+
+// callerID identifies the calling goroutine among those that use the transaction.
+func (s *Subtx) callerID() int64 {
+	if s.t.root.handler.IsCaller() {
+		return rootGoroutine
+	}
+	return s.handler.CallerID()
+}
+
 // Enter puts the calling goroutine in s, along with the goroutines that it starts before it calls Leave. The returned
 // context has the same labels, so code that restores its labels from that context stays in s.
 func (s *Subtx) Enter(ctx context.Context) context.Context {

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/goroutine"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 )
 
@@ -67,8 +66,9 @@ func (t *Transaction) awaitTurn(ctx context.Context, sub *Subtx, query string, m
 		}
 	}
 	tx := sub.logicalTx()
-	if len(t.writers) > 0 {
-		w := &waiter{tx: tx, current: Current(), goroutine: goroutine.ID(), takesLock: takesLock, ready: make(chan struct{}, 1)}
+	isForeign := func(other writer) bool { return !tx.Within(other.tx) }
+	if slices.ContainsFunc(t.writers, isForeign) {
+		w := &waiter{tx: tx, current: Current(), goroutine: sub.callerID(), takesLock: takesLock, ready: make(chan struct{}, 1)}
 		err := t.wait(ctx, w)
 		if timeout, ok := errors.AsType[waitTimeoutError](err); ok {
 			_ = sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
