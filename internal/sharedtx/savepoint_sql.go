@@ -46,7 +46,10 @@ func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx) error {
 		return err
 	}
 	t.savepoints.recordRelease(depth)
-	t.savepoints.stack = append(t.savepoints.stack, savepoint{owner: owner})
+	t.savepoints.stack = append(t.savepoints.stack, savepoint{})
+	if owner != nil {
+		t.savepoints.setOwner(depth, owner)
+	}
 	return nil
 }
 
