@@ -76,8 +76,7 @@ func (p *busyPool) assertOneCheck(t *testing.T, deliveries int64) {
 	if testdb.Of(t).Has(testdb.SQLite) { // It also looks up each key before the claim.
 		checks -= deliveries
 	}
-	const stragglers = 2 // A delivery that arrives just as a check ends makes another.
-	if checks > 1+stragglers {
+	if checks > 1 {
 		t.Errorf("got %d schema checks, want 1", checks)
 	}
 }

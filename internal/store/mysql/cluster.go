@@ -51,16 +51,14 @@ func (b *beginner) cluster() store.Cluster {
 
 // inspectServer is the check that precedes the first claim on a pool.
 func (t *tx) inspectServer() (sqlbase.Server, error) {
-	return t.store.checks.Run(t.ctx, t.parameterExecutor(), func() (sqlbase.Server, error) {
-		server, err := t.store.inspect(t.ctx, t.executor())
-		if err != nil {
-			return server, err
-		}
-		if server.Cluster == store.SinglePrimaryGroup {
-			server.Expires = time.Now().Add(groupModeLifetime)
-		}
-		return server, recordPool(t.ctx, t.parameterExecutor(), server.Cluster)
-	})
+	server, err := t.store.inspect(t.ctx, t.executor())
+	if err != nil {
+		return server, err
+	}
+	if server.Cluster == store.SinglePrimaryGroup {
+		server.Expires = time.Now().Add(groupModeLifetime)
+	}
+	return server, recordPool(t.ctx, t.parameterExecutor(), server.Cluster)
 }
 
 // join begins the subtransaction of a joined call, unless its savepoint is known to be unsafe.

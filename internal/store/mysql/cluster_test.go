@@ -58,7 +58,7 @@ func TestClusterErrorsAreClassified(t *testing.T) {
 func storeOn(t *testing.T, pool *sql.DB, cluster store.Cluster) *Store {
 	t.Helper()
 	s := New(store.Table{Name: store.DefaultTable})
-	if _, err := s.checked.EnsureServer(pool, func() (sqlbase.Server, error) { return sqlbase.Server{Cluster: cluster}, nil }); err != nil {
+	if _, err := s.checked.EnsureServer(t.Context(), pool, pool, func() (sqlbase.Server, error) { return sqlbase.Server{Cluster: cluster}, nil }); err != nil {
 		t.Fatal(err)
 	}
 	return s

@@ -59,11 +59,6 @@ func (s *Store) Catalog() store.Catalog { return Catalog(s.table) }
 
 // CheckSchema implements store.Store. It also checks the journal mode.
 func (s *Store) CheckSchema(ctx context.Context, e store.Executor) error {
-	_, err := s.checks.Run(ctx, e, func() (sqlbase.Server, error) { return sqlbase.Server{}, s.inspect(ctx, e) })
-	return err
-}
-
-func (s *Store) inspect(ctx context.Context, e store.Executor) error {
 	problems, err := s.keys.FindProblems(ctx, e, ProblemsQuery, s.table.Name, s.table.Name)
 	if err != nil {
 		return err
