@@ -12,9 +12,15 @@ import (
 
 // This file forms the groups of a shared statement. groups.go defines the terms.
 
-// waitPerMember limits how long a group waits for the previous statement: n*waitPerMember from that statement's start, if it
-// has n members. A slower statement is mostly waiting for a disk, a replica or the network, so the next one runs concurrently.
-const waitPerMember = 400 * time.Microsecond
+// A group waits for the previous statement at most for the sum of the delays that this statement's members have set, counted from
+// its start. A slower statement is mostly waiting for a disk, a replica or the network, so the next one runs concurrently.
+const (
+	delayPerCall = 400 * time.Microsecond
+
+	// delayPerHandler is longer, because the handler's own transaction makes the wait a smaller part of an attempt. Larger groups
+	// save the server's time.
+	delayPerHandler = 2 * time.Millisecond
+)
 
 // errNoResult is what a member gets if its group's statement has panicked, or has not returned in time.
 var errNoResult = fmt.Errorf("%w: the shared statement did not return", store.ErrOutcomeUnknown)
@@ -43,8 +49,9 @@ type startedStatement struct {
 }
 
 type group[Member, Result any] struct {
-	// members does not change once the group is no longer open.
+	// members and the sum of their delays do not change once the group is no longer open.
 	members []Member
+	delay   time.Duration
 
 	// previous is the statement that this group waits for.
 	previous startedStatement
@@ -59,12 +66,12 @@ type group[Member, Result any] struct {
 
 // join adds member to the open group, and returns its result. The caller that opens a group runs the statement, so that
 // caller's ctx can cancel it for all members.
-func (g *grouper[Member, Result]) join(ctx context.Context, member Member) (Result, error) {
+func (g *grouper[Member, Result]) join(ctx context.Context, member Member, delay time.Duration) (Result, error) {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
 
 	var none Result
-	own, place := g.add(member)
+	own, place := g.add(member, delay)
 	if place == 0 {
 		g.start(own)
 		g.run(ctx, own)
@@ -81,7 +88,7 @@ func (g *grouper[Member, Result]) join(ctx context.Context, member Member) (Resu
 	return own.results[place], nil
 }
 
-func (g *grouper[Member, Result]) add(member Member) (own *group[Member, Result], place int) {
+func (g *grouper[Member, Result]) add(member Member, delay time.Duration) (own *group[Member, Result], place int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.open == nil {
@@ -89,6 +96,7 @@ func (g *grouper[Member, Result]) add(member Member) (own *group[Member, Result]
 	}
 	own = g.open
 	own.members = append(own.members, member)
+	own.delay += delay
 	if len(own.members) == store.MaxGroup {
 		g.closeOpenGroup()
 		close(own.full)
@@ -98,8 +106,7 @@ func (g *grouper[Member, Result]) add(member Member) (own *group[Member, Result]
 
 // closeOpenGroup makes later members form a new group, which waits for this one. The caller must hold g.mu.
 func (g *grouper[Member, Result]) closeOpenGroup() {
-	wait := time.Duration(len(g.open.members)) * waitPerMember
-	g.latest = startedStatement{done: g.open.done, waitUntil: time.Now().Add(wait)}
+	g.latest = startedStatement{done: g.open.done, waitUntil: time.Now().Add(g.open.delay)}
 	g.open = nil
 }
 

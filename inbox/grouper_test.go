@@ -58,7 +58,7 @@ func (r *groupRig) join(last int) {
 	for member := 1; member <= last; member++ {
 		go func() {
 			defer func() { _ = recover() }()
-			result, err := r.grouper.join(context.WithValue(context.Background(), ownerKey{}, member), member)
+			result, err := r.grouper.join(context.WithValue(context.Background(), ownerKey{}, member), member, delayPerCall)
 			want := -member
 			if err != nil {
 				want = 0
@@ -119,7 +119,7 @@ func TestGroupDoesNotWaitIfFullOrForASlowStatement(t *testing.T) {
 	withGroupRig(t, func(_ *testing.T, r *groupRig) {
 		r.join(1 + store.MaxGroup + 2)
 		r.requireSizes(1, store.MaxGroup)
-		time.Sleep(store.MaxGroup * waitPerMember)
+		time.Sleep(store.MaxGroup * delayPerCall)
 		r.requireSizes(1, store.MaxGroup, 2)
 	})
 }
