@@ -10,7 +10,7 @@ var shownRows = map[string]*regexp.Regexp{
 	"batch":               regexp.MustCompile(`^(PostgreSQL|MySQL|MariaDB|SQLite with cgo), local$`),
 	"throughput":          regexp.MustCompile(`^PostgreSQL,|^(MySQL|MariaDB), quiet$`),
 	"round-trips":         regexp.MustCompile(`^(PostgreSQL|MySQL).*, (hand-written|library)$`),
-	"entry-points":        regexp.MustCompile(`^PostgreSQL, local: .*(Do$|Stripe|Standard|Key$|gin|Fiber|inbox)|^MariaDB, local: inbox$`),
+	"entry-points":        regexp.MustCompile(`^PostgreSQL, local: .*(Do$|Transaction|Stripe|Standard|Key$|Fiber|inbox)|^MariaDB, local: .*(Transaction|inbox)`),
 	"storage":             regexp.MustCompile(`of (60|900) bytes$`),
 	"inbox-river":         riverRows,
 	"inbox-river-network": riverRows,
