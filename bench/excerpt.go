@@ -7,16 +7,15 @@ import "regexp"
 var shownRows = map[string]*regexp.Regexp{
 	"response":            regexp.MustCompile(`, durable$|^SQLite in pure Go`), // The plot needs the durable rows.
 	"no-response":         regexp.MustCompile(`^(PostgreSQL|MySQL|SQLite in pure Go), local$`),
-	"batch":               regexp.MustCompile(`^(PostgreSQL|MySQL|MariaDB|SQLite with cgo), local$`),
-	"throughput":          regexp.MustCompile(`^PostgreSQL,|^(MySQL|MariaDB), quiet$`),
+	"batch":               regexp.MustCompile(`^(PostgreSQL|MariaDB|SQLite with cgo), local$`),
+	"throughput":          regexp.MustCompile(`^(PostgreSQL|MySQL|MariaDB), quiet$|^PostgreSQL, retry storm$`),
 	"round-trips":         regexp.MustCompile(`^(PostgreSQL|MySQL).*, (hand-written|library)$`),
-	"entry-points":        regexp.MustCompile(`^PostgreSQL, local: .*(Do$|Transaction|Stripe|Standard|Key$|Fiber|inbox)|^MariaDB, local: .*(Transaction|inbox)`),
-	"storage":             regexp.MustCompile(`of (60|900) bytes$`),
+	"entry-points":        regexp.MustCompile(`^PostgreSQL, local: .*(Do$|Transaction|Stripe|Standard|Fiber|inbox)|^MariaDB, local: .*(Transaction|inbox)`),
 	"inbox-river":         riverRows,
 	"inbox-river-network": riverRows,
 }
 
-var riverRows = regexp.MustCompile(`^handler × 1$|× 100$`)
+var riverRows = regexp.MustCompile(`^handler × 1$|^(handler|instant call) × 100$`)
 
 // excerpt returns the part of the table that the documentation shows.
 func (t *table) excerpt() *table {

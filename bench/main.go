@@ -49,7 +49,7 @@ var benchmarks = []benchmark{
 	{name: "inbox-sequence", run: oneTable((*bench).inboxSequence)},
 	{name: "queue", run: oneTable((*bench).queue)},
 	{name: "allocations", run: oneTable((*bench).allocations)},
-	{name: "storage", run: oneTable((*bench).storage), documented: true},
+	{name: "storage", run: oneTable((*bench).storage)},
 }
 
 func oneTable(run func(*bench) (*table, error)) func(*bench) ([]*table, error) {

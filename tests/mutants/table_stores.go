@@ -52,9 +52,9 @@ var mysqlAndSQLiteMutants = []mutant{
 	},
 	{
 		name:  "table-is-not-checked",
-		file:  "internal/store/sqlbase/schema.go",
-		old:   "if checked && !expired {",
-		new:   "if !checked && !expired {",
+		file:  "internal/store/sqlbase/checked_pools.go",
+		old:   "checked && !expired",
+		new:   "!checked && !expired",
 		pkg:   "tests/stores",
 		tests: []string{"TestInvalidSchemaOnMySQL"},
 	},
