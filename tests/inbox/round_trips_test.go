@@ -157,6 +157,36 @@ func TestRoundTripsOfEachEntryPoint(t *testing.T) {
 	}, testdb.Server)
 }
 
+// The claim precedes the handler. On a pipelined connection, the handler's write and the commit bring the total to three.
+func TestRoundTripsFromAMessagesHandlerToItsCommit(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for mode, pool := range countedPools(t) {
+			want := fixture.PerDatabase[int64]{Postgres: 3, MySQL: 5}.Of(t)
+			if mode == "pipelined" {
+				want = 2
+			}
+			db := fixture.OpenDB(t, fixture.DBOptions{Dialector: testdb.Of(t).PoolDialector(pool.DB), MaxConns: 1})
+			requireNoError(t, migrations.Up(t.Context(), pool.DB, migrations.WithInbox()))
+			in, err := inbox.New(db, inbox.Config{})
+			requireNoError(t, err)
+			var got int64
+			endpoint := in.Webhook(webhook.GitHub(fixture.Secret), func(tx *gorm.DB, _ webhook.Event) error {
+				before := pool.roundTrips.Load()
+				count := func(context.Context) { got = pool.roundTrips.Load() - before }
+				return errors.Join(tx.Exec("DELETE FROM orders").Error, idempotency.AfterCommit(tx, count))
+			})
+			for event := range 2 { // Drivers prepare each statement once.
+				endpoint.ServeHTTP(httptest.NewRecorder(), gormtest.GitHub(event).Request(fixture.Secret))
+				requireNoError(t, in.RunOnce(t.Context()))
+			}
+			if got != want {
+				t.Errorf("%s: got %d round trips, want %d", mode, got, want)
+			}
+		}
+	}, testdb.Server)
+}
+
 // countedPool counts how often the server responds to its connections.
 type countedPool struct {
 	*sql.DB
