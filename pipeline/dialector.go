@@ -33,7 +33,9 @@ func (d dialector) Initialize(db *gorm.DB) error {
 	if err := d.Dialector.Initialize(db); err != nil {
 		return err
 	}
-	db.Dialector = &d.Dialector // Plugins assert this type, for example to read the DSN.
+	if _, isUnwrapped := db.Dialector.(dialector); isUnwrapped {
+		db.Dialector = &d.Dialector // Plugins assert this type, for example to read the DSN.
+	}
 	if d.Conn != nil {
 		return nil
 	}

@@ -77,6 +77,19 @@ func TestSameDialector(t *testing.T) {
 	})
 }
 
+// redactingDialector is an application's wrapper that keeps arguments out of the log.
+type redactingDialector struct{ gorm.Dialector }
+
+func (redactingDialector) Explain(query string, _ ...any) string { return query }
+
+func TestSameWrappedDialector(t *testing.T) {
+	t.Parallel()
+	requireSame(t, func(newDialector newDialector, dsn string) []any {
+		db, _ := openDialector(t, redactingDialector{Dialector: newDialector(postgres.Config{DSN: dsn})})
+		return []any{db.Explain("SELECT $1", "secret")}
+	})
+}
+
 func TestSamePool(t *testing.T) {
 	t.Parallel()
 	requireSame(t, func(newDialector newDialector, dsn string) []any {
