@@ -41,7 +41,7 @@ func (s *Store) Inbox() store.Inbox {
 		SkipLocked:       forShareSkipLocked,
 		AllowSkipLocked:  allowSkipLocked,
 		DeleteByKey:      "DELETE m FROM " + name + " AS m" + sqlbase.ForcePrimaryKey,
-		Inline:           inlining,
+		Inline:           guarded,
 		Recognize:        recognize,
 		IsMissingObject:  func(err error) bool { return isMissingObject(err) || hasNumber(recognize(err), erNoSuchIndex) },
 		IsConflict:       isConflict,
