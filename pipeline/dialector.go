@@ -12,8 +12,8 @@ import (
 
 // Open is like Open in gorm.io/driver/postgres, but enables pipelining.
 //
-// After gorm.Open, the handle's Dialector is the driver's own *postgres.Dialector. Passing that to gorm.Open again
-// opens a pool without pipelining.
+// The result is not a *postgres.Dialector, but the handle's Dialector is one after gorm.Open. Passing that to gorm.Open
+// again opens a pool without pipelining.
 func Open(dsn string) gorm.Dialector { return New(postgres.Config{DSN: dsn}) }
 
 // New is like New in gorm.io/driver/postgres, with the same settings, but enables pipelining.

@@ -181,7 +181,7 @@ func TestRejectedStatementRollsBack(t *testing.T) {
 			{"TRIGGER reject BEFORE INSERT ON idempotency_keys", "RAISE 'no'", "claim key: ", "[]"},
 			{"TRIGGER reject BEFORE UPDATE ON idempotency_keys", "RAISE 'no'", "store the response: ", "[0 failed]"},
 			{"TRIGGER reject BEFORE UPDATE ON idempotency_keys", "RETURN NULL", "deleted or completed the claimed key", "[0 failed]"},
-			{"CONSTRAINT TRIGGER reject AFTER INSERT ON orders DEFERRABLE INITIALLY DEFERRED", "PERFORM 1 / 0", "commit: ", "[0 failed]"},
+			{"CONSTRAINT TRIGGER reject AFTER INSERT ON orders DEFERRABLE INITIALLY DEFERRED", "PERFORM 1 / 0", "commit: ", "[1]"},
 		} {
 			must(t, db.Exec("CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN "+test.action+"; END $$").Error)
 			must(t, db.Exec("CREATE "+test.trigger+" FOR EACH ROW EXECUTE FUNCTION reject()").Error)

@@ -102,13 +102,14 @@ func (t *pipelinedTx) commitAfter(query string, args []any, explain func(error) 
 		}
 		err = t.sendCommit()
 	}
-	if err == nil {
+	commitFailed := t.commitSent && !errors.Is(err, pipehint.ErrLastStatement)
+	if statementSucceeded := err == nil || (commitFailed && CertainlyRolledBack(err)); statementSucceeded {
 		t.executor.Trace(t.ctx, began, query, 1, nil)
-		return nil
+		return t.store.CommitError(err)
 	}
 
 	t.executor.Trace(t.ctx, began, query, 0, t.store.session.watchError(err))
-	if commitFailed := t.commitSent && !errors.Is(err, pipehint.ErrLastStatement); commitFailed {
+	if commitFailed {
 		return t.store.CommitError(err)
 	}
 	return explain(err)
