@@ -19,6 +19,7 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 	"github.com/gorm-idempotency/idempotency/webhook"
@@ -168,7 +169,7 @@ func TestCrashPointsNeedsOneEventForEachCrash(t *testing.T) {
 	})
 }
 
-// countRequests returns the number of statements of event 1.
+// countRequests returns the number of requests of event 1, which must store no response.
 func countRequests(t *testing.T, deliver gormtest.Deliver) int {
 	t.Helper()
 	recorder := gormtest.Record(t, fixture.OpenWallets(t, fixture.DBOptions{}))
@@ -178,7 +179,13 @@ func countRequests(t *testing.T, deliver gormtest.Deliver) int {
 		_, err := deliver(t.Context(), recorder.DB(), event)
 		fixture.RequireNoError(t, err)
 	}
-	return len(recorder.Statements()) - earlier
+	statements := len(recorder.Statements()) - earlier
+	pool, err := recorder.DB().DB()
+	fixture.RequireNoError(t, err)
+	if sendsBeginWithClaim := pipehint.Supports(pool); sendsBeginWithClaim {
+		return statements - 1
+	}
+	return statements
 }
 
 func TestCrashPointsAcceptsARowThatIsWrittenOnce(t *testing.T) {
