@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 )
 
 // options specify what a run measures.

@@ -4,7 +4,7 @@ import (
 	"encoding/json"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/triage"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 )
 
 // Backlog counts the events that have not been processed: the failures of calls outside the inbox, and the messages of

@@ -9,9 +9,9 @@ import (
 	gormmysql "gorm.io/driver/mysql"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgtemplate"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgtemplate"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 

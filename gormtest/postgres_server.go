@@ -4,7 +4,7 @@ import (
 	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgtemplate"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgtemplate"
 )
 
 // postgresServer implements server by copying a template database.

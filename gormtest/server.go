@@ -10,8 +10,8 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 )
 
 // dsnVariable is the environment variable that selects the server. If it is empty, a local PostgreSQL is started.

@@ -9,10 +9,10 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/delivery/failurelog"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )

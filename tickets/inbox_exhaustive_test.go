@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // Pages read a bounded number of dead letters, and report it. An action needs the exact count.

@@ -55,7 +55,7 @@ import (
 
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
+	"github.com/gorm-idempotency/idempotency/internal/operator/webui"
 )
 
 // Handler returns the read-only web UI for db, which must have the plugin registered. It needs only one route, at any

@@ -10,10 +10,10 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/gorm-idempotency/idempotency/gormtest"
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 func TestMySQLDSNWithThePortOfPostgreSQL(t *testing.T) {

@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/cobra"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 const discardHelp = `Delete dead letters and dismiss failures that need no processing, for example

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/backlogtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestDoctorReportsFailuresWithoutFailing(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // Package webhook and contrib/idempotencygrpc compose stored event IDs as follows:

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 )
 
 // requireExactInput makes a command and its subcommands reject what a script passes if one of its variables is not set, and the

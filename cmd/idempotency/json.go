@@ -11,7 +11,7 @@ import (
 	"io"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 )
 
 // printJSON prints JSON with all non-ASCII characters escaped, because providers control some of the strings and a

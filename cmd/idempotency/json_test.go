@@ -7,9 +7,9 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/canonjson"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // An API that echoes a client's metadata can store deeply nested JSON.

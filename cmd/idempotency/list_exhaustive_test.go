@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // One query reads at most triage.MaxScanned events. A list either continues, or says that it has stopped.

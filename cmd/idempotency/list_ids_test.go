@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestListTellsLookAlikeIDsApart(t *testing.T) {

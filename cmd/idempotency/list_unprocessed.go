@@ -10,9 +10,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 const noDeadLettersNote = "No dead letters match."

@@ -12,7 +12,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 

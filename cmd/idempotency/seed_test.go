@@ -15,9 +15,9 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // seedMessage is a row of the inbox. It is a dead letter unless it has a nextAttempt.

@@ -15,8 +15,8 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // selectionHelp is the part of the help that retry, cancel and discard share.

@@ -16,7 +16,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/webui"
+	"github.com/gorm-idempotency/idempotency/internal/operator/webui"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 

@@ -7,9 +7,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // printCommands prints to stderr the command line that applies a subcommand to each event. The lines are not wrapped,

@@ -11,8 +11,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 const showHelp = `Show an event's state, its attempts and last error, and its stored response.

@@ -14,8 +14,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 )
 
 // messagePayload is the content of a message, in the JSON output of show --payload.

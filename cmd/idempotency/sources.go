@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
 )
 
 // maxNamedSources is how many known sources a message lists.

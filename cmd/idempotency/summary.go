@@ -8,8 +8,8 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 )
 
 // The numbers of groups that follow a list, and that precede a confirmation.

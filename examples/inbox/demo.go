@@ -13,7 +13,7 @@ import (
 
 	"golang.org/x/time/rate"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 )
 
 // startDemo provides what the environment lacks: a temporary database, a secret and a simulated chat service. They last

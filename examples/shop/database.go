@@ -7,7 +7,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 

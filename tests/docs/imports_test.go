@@ -20,12 +20,23 @@ func TestRootPackageImportsOnlyGorm(t *testing.T) {
 		`github\.com/gorm-idempotency/idempotency(/internal/.*)?)(/|$)`)
 	paths := strings.Fields(string(output))
 	for _, path := range paths {
-		isTool := strings.Contains(path, "/internal/tooling/") || strings.Contains(path, "/internal/testrig/")
-		if isTool || !allowed.MatchString(path) {
+		if !allowed.MatchString(path) {
 			t.Errorf("the root package depends on %s", path)
 		}
 	}
 	if len(paths) < 5 {
 		t.Errorf("got dependencies %q, want at least 5", paths)
+	}
+}
+
+func TestDeliveriesLinkNoTools(t *testing.T) {
+	t.Parallel()
+	output, err := exec.CommandContext(t.Context(), "go", "list", "-deps", root, root+"/webhook").Output()
+	requireNoError(t, err)
+	if !strings.Contains(string(output), "/internal/store\n") {
+		t.Fatalf("got dependencies without package store:\n%s", output)
+	}
+	for _, tool := range regexp.MustCompile(`/internal/(operator|tempdb|testrig)/.*`).FindAllString(string(output), -1) {
+		t.Errorf("the root package or package webhook depends on %s", tool)
 	}
 }

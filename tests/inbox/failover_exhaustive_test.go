@@ -11,8 +11,8 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
 // Each writer has its own pool, without a connection lifetime, so nothing else can replace its connection.

@@ -21,9 +21,9 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/signing"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/parallel"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )

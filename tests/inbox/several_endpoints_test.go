@@ -15,10 +15,10 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
+	"github.com/gorm-idempotency/idempotency/internal/signing"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 

@@ -12,8 +12,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/signing"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
+	"github.com/gorm-idempotency/idempotency/internal/signing"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 

@@ -12,7 +12,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "confirmation-includes-later-failures",
-		file:  "internal/triage/summary.go",
+		file:  "internal/operator/triage/summary.go",
 		old:   "s.Counted.DeadLetter = later(s.Counted.DeadLetter, event.FailedAt)",
 		new:   "_ = s",
 		pkg:   "tests/triage",
@@ -36,7 +36,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "force-includes-later-expiries",
-		file:  "internal/triage/recover.go",
+		file:  "internal/operator/triage/recover.go",
 		old:   " && !selection.expiredAfterCount(message)",
 		new:   "",
 		pkg:   "tests/triage",
@@ -76,7 +76,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "action-ignores-the-error-filter",
-		file:  "internal/triage/recover.go",
+		file:  "internal/operator/triage/recover.go",
 		old:   "if !b.selection.matchesRest(event) {",
 		new:   "if false {",
 		pkg:   "tests/triage",
@@ -84,7 +84,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "retry-is-not-spread-out",
-		file:  "internal/triage/recover.go",
+		file:  "internal/operator/triage/recover.go",
 		old:   "max(delay, 0)",
 		new:   "0*delay",
 		pkg:   "tests/triage",
@@ -109,7 +109,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "cancel-includes-later-messages",
-		file:  "internal/triage/recover.go",
+		file:  "internal/operator/triage/recover.go",
 		old:   "selection.receivedAfterCount(message) || ",
 		new:   "",
 		pkg:   "tests/triage",
@@ -117,7 +117,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "error-filter-matches-the-stack",
-		file:  "internal/triage/reason.go",
+		file:  "internal/operator/triage/reason.go",
 		old:   "stackStart.Split(text, 2)[0]",
 		new:   "text",
 		pkg:   "tests/triage",
@@ -125,7 +125,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "unreadable-inbox-looks-absent",
-		file:  "internal/triage/report.go",
+		file:  "internal/operator/triage/report.go",
 		old:   "case errors.Is(cause, store.ErrNoInbox):",
 		new:   "case !errors.Is(cause, nil):",
 		pkg:   "tests/doctor",
@@ -133,7 +133,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "dead-letters-are-no-finding",
-		file:  "internal/triage/report.go",
+		file:  "internal/operator/triage/report.go",
 		old:   "if total == 0 {",
 		new:   "if total >= 0 {",
 		pkg:   "tests/doctor",
@@ -141,7 +141,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "backoff-counts-as-stalled",
-		file:  "internal/triage/report.go",
+		file:  "internal/operator/triage/report.go",
 		old:   "if source.Stalled() {",
 		new:   "if source.Pending > 0 {",
 		pkg:   "tests/doctor",
@@ -205,7 +205,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-shows-errors-of-messages",
-		file:  "internal/tooling/webui/message.go",
+		file:  "internal/operator/webui/message.go",
 		old:   "if e.State != triage.Failed && !p.Errors.Enabled {",
 		new:   "if false {",
 		pkg:   "tickets",
@@ -213,7 +213,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-filters-by-hidden-errors",
-		file:  "internal/tooling/webui/filter.go",
+		file:  "internal/operator/webui/filter.go",
 		old:   "if selection.UsesError() && hasMessages && !c.Errors.Enabled {",
 		new:   "if selection.UsesError() && hasMessages && false {",
 		pkg:   "tickets",
@@ -221,7 +221,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-shows-payloads",
-		file:  "internal/tooling/webui/message.go",
+		file:  "internal/operator/webui/message.go",
 		old:   "if p.Payloads.Enabled {",
 		new:   "if true {",
 		pkg:   "tickets",
@@ -229,7 +229,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-action-includes-later-failures",
-		file:  "internal/tooling/webui/confirmation.go",
+		file:  "internal/operator/webui/confirmation.go",
 		old:   "Selection: summary.Confirmed,",
 		new:   "Selection: p.Filter.Selection,",
 		pkg:   "tickets",
@@ -237,7 +237,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-accepts-cross-origin-actions",
-		file:  "internal/tooling/webui/handler.go",
+		file:  "internal/operator/webui/handler.go",
 		old:   "protection.Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)",
 		new:   "h.serveAction(w, r)",
 		pkg:   "tickets",
@@ -245,7 +245,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-ignores-the-checksum",
-		file:  "internal/tooling/webui/confirmation.go",
+		file:  "internal/operator/webui/confirmation.go",
 		old:   "if sha256.Sum256(content) != [sha256.Size]byte(decoded) {",
 		new:   "if false {",
 		pkg:   "tickets",
@@ -253,7 +253,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-always-forces",
-		file:  "internal/tooling/webui/action.go",
+		file:  "internal/operator/webui/action.go",
 		old:   "Force: request.force,",
 		new:   "Force: true,",
 		pkg:   "tickets",
@@ -261,7 +261,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "web-ui-retries-all-at-once",
-		file:  "internal/tooling/webui/action.go",
+		file:  "internal/operator/webui/action.go",
 		old:   "Rate: triage.DefaultRate",
 		new:   "Rate: 0",
 		pkg:   "tickets",
@@ -269,7 +269,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "confirmation-covers-more-than-was-counted",
-		file:  "internal/triage/recover.go",
+		file:  "internal/operator/triage/recover.go",
 		old:   "if count > shown {",
 		new:   "if count < 0 {",
 		pkg:   "tickets",
@@ -277,7 +277,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "cancel-exceeds-its-count",
-		file:  "internal/triage/recover.go",
+		file:  "internal/operator/triage/recover.go",
 		old:   "if options.Limit > 0 {",
 		new:   "if options.Limit < 0 {",
 		pkg:   "tickets",
@@ -285,7 +285,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "form-applies-to-another-database",
-		file:  "internal/tooling/webui/action.go",
+		file:  "internal/operator/webui/action.go",
 		old:   "confirmed.Database != h.config.Database",
 		new:   "false",
 		pkg:   "cmd/idempotency",

@@ -141,7 +141,7 @@ var webhookMutants = []mutant{
 	},
 	{
 		name:  "timestamp-is-not-signed",
-		file:  "internal/tooling/signing/signing.go",
+		file:  "internal/signing/signing.go",
 		old:   `"v0:"+timestamp+":"`,
 		new:   `"v0:"`,
 		pkg:   "cmd/idempotency",

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // BenchmarkMillionDeadLetters measures the queries of the CLI and the web UI, before and after one retry of all dead letters.

@@ -12,8 +12,8 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestOneCauseIsOneGroup(t *testing.T) {

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 func TestNoBacklogHidesAFailingMessage(t *testing.T) {

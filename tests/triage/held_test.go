@@ -3,8 +3,8 @@ package triage_test
 import (
 	"testing"
 
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // These assignments give a seeded message its state. A failing message is due after a held one.

@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/doctor"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 )
 
 // A source with few dead letters is counted exactly, however many an earlier one has.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/triage"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 )
 
 // Pages have each event once, in order, although a thousand of each kind have the same time.

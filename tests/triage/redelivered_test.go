@@ -6,9 +6,9 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/backends"
-	"github.com/gorm-idempotency/idempotency/internal/triage"
 )
 
 // seedUnordered adds dead letters that lack their ordering keys.

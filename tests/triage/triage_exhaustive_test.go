@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/internal/triage"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 )
 
 func TestConcurrentOperatorsChangeEachMessageOnce(t *testing.T) {

@@ -15,10 +15,10 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 

@@ -20,7 +20,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/memdir"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/memdir"
 )
 
 // sharedServer returns the server that all tests in this process share. It trades durability for speed.

@@ -13,9 +13,9 @@ import (
 	"gorm.io/gorm"
 	_ "modernc.org/sqlite" // Registers the driver "sqlite", which needs no cgo.
 
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgtemplate"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/mysqlserver"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgtemplate"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )

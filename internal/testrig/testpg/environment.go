@@ -3,7 +3,7 @@ package testpg
 import (
 	"os"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 )
 
 // clearedVariable tells a test's child process that its variables are those that the test has set.

@@ -16,7 +16,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 )
 
 const (

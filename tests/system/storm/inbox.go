@@ -18,7 +18,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/signing"
+	"github.com/gorm-idempotency/idempotency/internal/signing"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 

@@ -19,8 +19,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/faultproxy"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
 )
 
 // server is a PostgreSQL server.

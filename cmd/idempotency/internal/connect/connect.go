@@ -1,5 +1,5 @@
 // Package connect opens the database that a DSN names, for the CLI's commands. Its errors never contain a password. It
-// may import the database drivers, GORM, internal/store and internal/tooling.
+// may import the database drivers, GORM, and the packages store and dsn.
 package connect
 
 import (
@@ -14,8 +14,8 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 // Access is what a command does to the database. It determines how a SQLite file is opened. On a server, the user's

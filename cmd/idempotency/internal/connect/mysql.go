@@ -12,7 +12,7 @@ import (
 	gormmysql "gorm.io/driver/mysql"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
 )
 
 // ParseMySQL is [dsn.ParseMySQL] for a DSN that must name a database.

@@ -15,7 +15,7 @@ import (
 	gormpostgres "gorm.io/driver/postgres"
 	"gorm.io/gorm"
 
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 )
 

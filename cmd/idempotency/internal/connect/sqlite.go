@@ -22,8 +22,8 @@ import (
 	"modernc.org/sqlite"
 	sqlite3 "modernc.org/sqlite/lib"
 
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
 )
 
 // openSQLite opens the file that a DSN names, and checks that it is a usable database.

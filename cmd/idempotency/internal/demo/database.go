@@ -19,9 +19,9 @@ import (
 	"gorm.io/gorm/schema"
 
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/dsn"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/pgserver"
-	"github.com/gorm-idempotency/idempotency/internal/tooling/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgserver"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
