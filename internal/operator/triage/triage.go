@@ -15,7 +15,7 @@
 //   - backlog.go and report.go: the counts per source, and the health report
 //   - oldest_key.go: the comparison of each source's oldest key with its retry horizon
 //
-// The package may import only GORM, gormconn, grace and package store.
+// The package may import only GORM, and the packages gormconn, grace, pluginstate and store.
 package triage
 
 import (
@@ -27,6 +27,7 @@ import (
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
+	"github.com/gorm-idempotency/idempotency/internal/pluginstate"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
@@ -42,9 +43,6 @@ type Triage struct {
 	// RetryHorizons has the sources whose oldest key is checked.
 	RetryHorizons map[string]time.Duration
 
-	// RecordFailure lists an event that has failed before any call could claim it.
-	RecordFailure func(ctx context.Context, source, id string, err error)
-
 	keys  store.Store
 	inbox store.Inbox
 
@@ -55,23 +53,14 @@ type Triage struct {
 // Of returns the Triage of the plugin that is registered on a handle, which must not be in a transaction. It does no I/O.
 // Check an application's handle with idempotency.ConfigOf first, which returns the documented errors.
 func Of(db *gorm.DB) (Triage, error) {
-	for _, registered := range db.Plugins {
-		if p, ok := registered.(plugin); ok {
-			return p.open(db)
-		}
+	plugin, err := pluginstate.Of(db)
+	if err != nil {
+		return Triage{}, err
 	}
-	return Triage{}, store.Unsupported("the plugin is not registered")
+	t := New(db, plugin.Store, plugin.Table, plugin.Retention)
+	t.RetryHorizons = plugin.RetryHorizons
+	return t, nil
 }
-
-// plugin is *idempotency.Plugin, whose package imports this one.
-type plugin interface {
-	open(db *gorm.DB) (Triage, error)
-}
-
-// Opener returns the Triage of a handle. The plugin embeds one, so that [Of] needs no exported method.
-type Opener func(db *gorm.DB) (Triage, error)
-
-func (o Opener) open(db *gorm.DB) (Triage, error) { return o(db) }
 
 // New returns the Triage of a store.
 func New(db *gorm.DB, keys store.Store, table store.Table, retention store.RetentionPolicy) Triage {
