@@ -13,8 +13,7 @@ import (
 
 // Config is what a call tells its scope.
 type Config struct {
-	// Call is the root package's state of the call. This package does not use it.
-	Call any
+	Call Call
 	// Key is the call's idempotency key.
 	Key   Key
 	Store store.Store
@@ -40,6 +39,15 @@ type Config struct {
 	// UntracedCtx is the caller's context as it was before Config.Trace added to it, or nil without that hook. Contexts
 	// that derive from it count as the caller's, although they lack the hook's values.
 	UntracedCtx context.Context
+}
+
+// Call collects what a handler leaves to its call. The handler's code finds it through the scope.
+type Call interface {
+	// Respond sets the response. It is discarded if the work of subtx is rolled back.
+	Respond(subtx *sharedtx.Subtx, response store.Response) error
+
+	// AfterCommit registers fn with the call that commits the transaction, and uses onRollback to discard it again.
+	AfterCommit(fn func(context.Context), onRollback func(discard func())) error
 }
 
 // Queue is a *delivery.Delivery.
