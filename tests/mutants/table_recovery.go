@@ -28,7 +28,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "force-unprotects-every-message",
-		file:  "internal/store/postgres/inbox_admin.go",
+		file:  "internal/store/postgres/admin_inbox.go",
 		old:   "greatest(safe_until, ",
 		new:   "greatest(NULL, ",
 		pkg:   "internal/store/storetest",
@@ -60,7 +60,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "backlog-is-not-marked-as-capped",
-		file:  "internal/store/inbox_admin.go",
+		file:  "internal/store/admin_inbox.go",
 		old:   "count(source, limit+1)",
 		new:   "count(source, limit)",
 		pkg:   "tests/triage",
@@ -92,7 +92,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:      "batch-changes-a-message-that-failed-again",
-		file:      "internal/store/sqlbase/inbox_admin.go",
+		file:      "internal/store/sqlbase/admin_inbox.go",
 		old:       "timeOrNull(batch.FailedBy)",
 		new:       "timeOrNull(batch.FailedBy.AddDate(1, 0, 0))",
 		pkg:       "internal/store/storetest",
@@ -101,7 +101,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "operator-takes-a-running-message",
-		file:  "internal/store/postgres/inbox_admin.go",
+		file:  "internal/store/postgres/admin_inbox.go",
 		old:   "NOT (running AND ",
 		new:   "NOT (false AND ",
 		pkg:   "internal/store/storetest",

@@ -21,10 +21,6 @@ var deliveryFunctions = []string{
 	"current_setting(text)",
 }
 
-// replayFunctions are called only by Statements.Peek, which an application may never need. The functions of a
-// reservation are not listed, because batches work without them.
-var replayFunctions = []string{"pg_try_advisory_xact_lock_shared(bigint)"}
-
 // grantQuery returns the statement that lets the role execute the functions in $2, or "" if it already may. A role that
 // may not insert keys is an operator's, and needs none of them.
 const grantQuery = `
@@ -65,32 +61,4 @@ func checkDeliveryPrivileges(ctx context.Context, q store.Querier, table store.T
 		return err
 	}
 	return &store.PrivilegeError{Problem: "the role may not execute a function that deliveries need: as a superuser, run " + grant}
-}
-
-// checkPrivileges reports the most severe consequence of revoked functions.
-func (h health) checkPrivileges(ctx context.Context, report *store.HealthReport) error {
-	for _, use := range []struct {
-		functions   []string
-		severity    store.Severity
-		consequence string
-	}{
-		{deliveryFunctions, store.Critical, "its deliveries fail"},
-		{replayFunctions, store.Warning, "Replay fails, and so do webhooks that look up an event's earlier ID"},
-	} {
-		grant, err := missingGrant(ctx, h.q, h.table, use.functions)
-		if err != nil {
-			return err
-		}
-		if grant == "" {
-			continue
-		}
-		report.Add(store.Finding{
-			Check:    "privileges",
-			Severity: use.severity,
-			Message:  "This role may not execute a built-in function, so " + use.consequence + ".",
-			Remedy:   "As a superuser, run: " + grant + ";",
-		})
-		return nil
-	}
-	return nil
 }
