@@ -115,34 +115,21 @@ func TestResolverDoesNotMoveAnotherPoolsWrite(t *testing.T) {
 	}
 }
 
-// Preload and FindInBatches pass on the pool of their table, which here is a second one on the same database.
-func TestStatementsThatInheritAResolverSourceJoin(t *testing.T) {
+// FindInBatches passes on the pool of its table, which here is a second one on the same database.
+func TestWriteThatInheritsAResolverSourceIsRejected(t *testing.T) {
 	t.Parallel()
-	type event struct {
-		ID     string
-		Orders []order `gorm:"foreignKey:Event"`
-	}
+	type event struct{ ID string }
 	dsn := gormtest.DSN(t)
 	db := openWithOrders(t, dsn, gorm.Config{})
 	requireNoError(t, db.Exec("CREATE TABLE events AS SELECT 'evt' AS id").Error)
 	requireNoError(t, db.Use(dbresolver.Register(dbresolver.Config{Sources: []gorm.Dialector{postgres.Open(dsn)}}, "events")))
 
 	write := func(batch *gorm.DB, _ int) error { return batch.Create(&order{Event: "evt"}).Error }
-	errRollback := errors.New("roll back")
-	_, err := idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error {
-		return errors.Join(db.FindInBatches(&[]event{}, 10, write).Error, errRollback)
-	})
-	if !errors.Is(err, errRollback) {
-		t.Fatalf("got %v, want the handler's error", err)
+	_, err := idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error { return db.FindInBatches(&[]event{}, 10, write).Error })
+	if !errors.Is(err, idempotency.ErrRefused) || !strings.Contains(err.Error(), resolverAdvice) {
+		t.Errorf("got %v, want ErrRefused with the advice", err)
 	}
-
-	var found event
-	_, err = idempotency.Do(db, "s", "evt", nil, func(*gorm.DB) error {
-		return errors.Join(db.FindInBatches(&[]event{}, 10, write).Error, db.Preload("Orders").Take(&found).Error)
-	})
-	if err != nil || len(found.Orders) != 1 {
-		t.Errorf("got %+v, %v; want one order", found, err)
-	}
+	assertVisibleOrders(t, db, 0)
 }
 
 // The parent's source is another database, but the preloaded table has no resolver, and is in the handler's.

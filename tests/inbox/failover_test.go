@@ -92,7 +92,8 @@ func TestApplicationKeepsItsReadOnlyConnection(t *testing.T) {
 			requireNoError(t, err)
 			defer conn.Close()
 			a.db = a.db.WithContext(t.Context())
-			a.db.Statement.ConnPool = wrap(conn)
+			a.db.ConnPool = wrap(conn)
+			a.db.Statement.ConnPool = a.db.ConnPool
 			a.exec("SET default_transaction_read_only = on")
 
 			for _, name := range []string{"Do", "DoBatch", "Forget", "Add"} {

@@ -2,12 +2,10 @@ package transactions
 
 import (
 	"context"
-	"crypto/rand"
 	"database/sql/driver"
 	"errors"
 	"fmt"
 	"maps"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -23,44 +21,30 @@ import (
 
 const sharedConfigAdvice = "use one Config for each gorm.Open"
 
-// openOrder is a sequence of calls that opens the handles a and b with one Config.
-type openOrder struct {
-	calls []string
-
-	// registered names the handles that the calls register the plugin on.
-	registered []string
-}
+// openOrder is a sequence of calls that opens the handles a and b with one Config, which then has the pool of b.
+type openOrder []string
 
 var openOrders = map[string]openOrder{
-	"Use between":       {calls: []string{"open a", "use a", "open b"}, registered: []string{"a"}},
-	"Use on the first":  {calls: []string{"open a", "open b", "use a"}, registered: []string{"a"}},
-	"Use on the second": {calls: []string{"open a", "open b", "use b"}, registered: []string{"b"}},
-	"Use on a session":  {calls: []string{"open a", "open b", "derive a", "use a"}, registered: []string{"a"}},
-	"Config.Plugins":    {calls: []string{"configure", "open a", "open b"}, registered: []string{"a", "b"}},
-	"PrepareStmt":       {calls: []string{"prepare", "open a", "open b", "use a"}, registered: []string{"a"}},
+	"Use between":       {"open a", "use a", "open b"},
+	"Use on the second": {"open a", "open b", "use b"},
+	"Use on a session":  {"open a", "open b", "derive b", "use b"},
+	"Config.Plugins":    {"configure", "open a", "open b"},
+	"PrepareStmt":       {"prepare", "open a", "open b", "use b"},
 }
 
-// handlePair is the handles a and b, by name.
-type handlePair struct {
-	handles map[string]*gorm.DB
-	logs    *fixture.LogRecorder
-}
-
-var otherHandle = map[string]string{"a": "b", "b": "a"}
-
-func (o openOrder) open(t *testing.T, plugin gorm.Plugin, dsnA, dsnB string) handlePair {
+func (o openOrder) open(t *testing.T, plugin gorm.Plugin, dsnA, dsnB string) (a, b *gorm.DB) {
 	t.Helper()
 	dsns := map[string]string{"a": dsnA, "b": dsnB}
-	pair := handlePair{handles: map[string]*gorm.DB{}, logs: &fixture.LogRecorder{}}
-	config := &gorm.Config{Logger: pair.logs}
-	for _, call := range o.calls {
+	handles := map[string]*gorm.DB{}
+	config := &gorm.Config{Logger: logger.Discard}
+	for _, call := range o {
 		switch verb, name, _ := strings.Cut(call, " "); verb {
 		case "open":
-			pair.handles[name] = fixture.OpenWithConfig(t, dsns[name], config)
+			handles[name] = fixture.OpenWithConfig(t, dsns[name], config)
 		case "use":
-			fixture.RequireNoError(t, pair.handles[name].Use(plugin))
+			fixture.RequireNoError(t, handles[name].Use(plugin))
 		case "derive":
-			pair.handles[name] = pair.handles[name].WithContext(context.Background())
+			handles[name] = handles[name].WithContext(context.Background())
 		case "configure":
 			config.Plugins = map[string]gorm.Plugin{plugin.Name(): plugin}
 		case "prepare":
@@ -69,7 +53,7 @@ func (o openOrder) open(t *testing.T, plugin gorm.Plugin, dsnA, dsnB string) han
 			t.Fatalf("unknown call %q", call)
 		}
 	}
-	return pair
+	return handles["a"], handles["b"]
 }
 
 // newOrdersDatabase returns a new database, and an independent handle for checking its rows.
@@ -115,20 +99,18 @@ func TestHandlesWriteWhereTheyDoWithoutThePlugin(t *testing.T) {
 		dsnA, inA := newOrdersDatabase(t)
 		dsnB, inB := newOrdersDatabase(t)
 		run := func(plugin gorm.Plugin, enter fixture.EntryPoint) (rows [2][]string) {
-			pair := o.open(t, plugin, dsnA, dsnB)
-			for name, db := range pair.handles {
+			a, b := o.open(t, plugin, dsnA, dsnB)
+			for name, db := range map[string]*gorm.DB{"a": a, "b": b} {
 				fixture.RequireNoError(t, errors.Join(
 					db.Create(&fixture.Order{Event: name}).Error,
 					db.Transaction(func(tx *gorm.DB) error { return fixture.InsertOrder(tx, name+" transaction") }),
 					db.Connection(func(conn *gorm.DB) error { return fixture.InsertOrder(conn, name+" connection") }),
 				))
 			}
-			for _, name := range o.registered {
-				fixture.RequireNoError(t, enter(pair.handles[name], "e", func(tx *gorm.DB) error {
-					other := pair.handles[otherHandle[name]].WithContext(tx.Statement.Context)
-					return fixture.InsertOrder(tx, name+" read "+fixture.QueryValue[string](t, other, "SELECT min(event) FROM orders"))
-				}))
-			}
+			fixture.RequireNoError(t, enter(b, "e", func(tx *gorm.DB) error {
+				other := a.WithContext(tx.Statement.Context)
+				return fixture.InsertOrder(tx, "b read "+fixture.QueryValue[string](t, other, "SELECT min(event) FROM orders"))
+			}))
 			for i, db := range []*gorm.DB{inA, inB} {
 				fixture.RequireNoError(t, db.Model(&fixture.Order{}).Order("event").Pluck("event", &rows[i]).Error)
 				fixture.MustExec(t, db, "DELETE FROM orders")
@@ -148,61 +130,87 @@ func TestHandlerKeepsItsDatabase(t *testing.T) {
 	eachOpenOrder(t, func(t *testing.T, o openOrder) {
 		dsnA, inA := newOrdersDatabase(t)
 		dsnB, inB := newOrdersDatabase(t)
-		observers := map[string]*gorm.DB{"a": inA, "b": inB}
-		pair := o.open(t, newPlugin(t), dsnA, dsnB)
+		a, b := o.open(t, newPlugin(t), dsnA, dsnB)
 		entries := map[string]fixture.EntryPoint{"connection": viaConnection}
 		maps.Copy(entries, fixture.EntryPoints)
-		for _, name := range o.registered {
-			db := pair.handles[name]
-			for entry, enter := range entries {
-				id := name + "-" + entry
-				write := func(db *gorm.DB) error { return db.Create(&fixture.Order{Event: id}).Error }
-				for _, failure := range []error{fixture.ErrRollback, nil, nil} {
-					fixture.RequireFailure(t, enter(db, id, func(tx *gorm.DB) error {
-						store := fixture.GlobalHandle(db, tx)
-						return errors.Join(write(tx), write(store), store.Transaction(write), store.Connection(write),
-							fixture.OnGoroutine(func() error { return write(db.WithContext(tx.Statement.Context)) }), failure)
-					}), failure)
-				}
-				fixture.AssertOrderCount(t, observers[name], id, 5)
-				fixture.AssertOrderCount(t, observers[otherHandle[name]], id, 0)
-
-				foreign := id + "-foreign"
-				_ = enter(db, foreign, func(tx *gorm.DB) error {
-					return fixture.InsertOrder(fixture.GlobalHandle(pair.handles[otherHandle[name]], tx), foreign)
-				})
-				fixture.AssertOrderCount(t, observers[name], foreign, 0)
+		for id, enter := range entries {
+			write := func(db *gorm.DB) error { return db.Create(&fixture.Order{Event: id}).Error }
+			for _, failure := range []error{fixture.ErrRollback, nil, nil} {
+				fixture.RequireFailure(t, enter(b, id, func(tx *gorm.DB) error {
+					store := fixture.GlobalHandle(b, tx)
+					return errors.Join(write(tx), write(store), store.Transaction(write), store.Connection(write),
+						fixture.OnGoroutine(func() error { return write(b.WithContext(tx.Statement.Context)) }), failure)
+				}), failure)
 			}
+			fixture.AssertOrderCount(t, inB, id, 5)
+			fixture.AssertOrderCount(t, inA, id, 0)
+
+			foreign := id + "-foreign"
+			_ = enter(b, foreign, func(tx *gorm.DB) error { return fixture.InsertOrder(fixture.GlobalHandle(a, tx), foreign) })
+			fixture.AssertOrderCount(t, inB, foreign, 0)
 		}
 	})
 }
 
-func TestSharedConfigIsReported(t *testing.T) {
+func assertSharedConfigError(t *testing.T, what string, err, want error) {
+	t.Helper()
+	if !errors.Is(err, want) || !strings.Contains(err.Error(), sharedConfigAdvice) {
+		t.Errorf("%s: got %v, want %q with the advice", what, err, want)
+	}
+}
+
+// Both handles are on one database, and the handler ignores the error.
+func TestHandlerRejectsTheWritesOfAnEarlierHandle(t *testing.T) {
 	t.Parallel()
 	eachOpenOrder(t, func(t *testing.T, o openOrder) {
-		dsnA, inA := newOrdersDatabase(t)
-		dsnB, inB := newOrdersDatabase(t)
-		pair := o.open(t, newPlugin(t), dsnA, dsnB)
-		for _, name := range []string{"a", "b"} {
-			db := pair.handles[name]
-			fixture.RequireNoError(t, fixture.ViaDo(db, "own", func(tx *gorm.DB) error { return fixture.InsertOrder(fixture.GlobalHandle(db, tx), name) }))
-			write := func(db *gorm.DB) error { return fixture.InsertOrder(db, otherHandle[name]) }
-			for kind, use := range map[string]func(other *gorm.DB) error{
-				"statement":   write,
-				"transaction": func(other *gorm.DB) error { return other.Transaction(write) },
-				"connection":  func(other *gorm.DB) error { return other.Connection(write) },
-				"call":        func(other *gorm.DB) error { return fixture.ViaDo(other, "inner", write) },
-			} {
-				err := fixture.ViaDo(db, kind, func(tx *gorm.DB) error { return use(fixture.GlobalHandle(pair.handles[otherHandle[name]], tx)) })
-				isReported := errors.Is(err, idempotency.ErrRefused) && strings.Contains(err.Error(), sharedConfigAdvice)
-				if !isReported {
-					t.Errorf("%s in a handler of %s: got %v, want a refusal with the advice", kind, name, err)
-				}
-			}
+		dsn, observer := newOrdersDatabase(t)
+		a, b := o.open(t, newPlugin(t), dsn, dsn)
+		for kind, use := range map[string]func(other *gorm.DB) error{
+			"statement":   fixture.WriteOrder,
+			"transaction": func(other *gorm.DB) error { return other.Transaction(fixture.WriteOrder) },
+			"connection":  func(other *gorm.DB) error { return other.Connection(fixture.WriteOrder) },
+		} {
+			err := fixture.ViaDo(b, kind, func(tx *gorm.DB) error {
+				_ = use(fixture.GlobalHandle(a, tx))
+				return nil
+			})
+			assertSharedConfigError(t, kind, err, idempotency.ErrRefused)
 		}
-		fixture.AssertOrderCount(t, inA, "b", 0)
-		fixture.AssertOrderCount(t, inB, "a", 0)
-		assertAdviceCount(t, pair.logs, 1)
+		fixture.AssertOrderCount(t, observer, "e", 0)
+	})
+}
+
+// In a handler on such a handle, a write on its ConnPool would survive a rollback.
+func TestHandleWhoseConfigHasAnotherPoolIsRejected(t *testing.T) {
+	t.Parallel()
+	eachOpenOrder(t, func(t *testing.T, o openOrder) {
+		dsn, observer := newOrdersDatabase(t)
+		a, _ := o.open(t, newPlugin(t), dsn, dsn)
+		_, configErr := idempotency.ConfigOf(a)
+		_, batchErr := idempotency.DoBatch(a, "s", []idempotency.Event{{ID: "e"}}, func(tx *gorm.DB, _ []idempotency.Event) error {
+			return fixture.WriteOrder(tx)
+		})
+		for what, err := range map[string]error{
+			"ConfigOf":    configErr,
+			"CheckSchema": idempotency.CheckSchema(t.Context(), a),
+			"Do":          fixture.ViaDo(a, "e", fixture.MustNotRun(t)),
+			"DoBatch":     batchErr,
+			"Transaction": a.Transaction(func(tx *gorm.DB) error { return fixture.ViaDo(tx, "e", fixture.MustNotRun(t)) }),
+			"Connection":  viaConnection(a, "e", fixture.MustNotRun(t)),
+		} {
+			assertSharedConfigError(t, what, err, idempotency.ErrUnsupported)
+		}
+		fixture.AssertNoKey(t, observer, "s", "e")
+	})
+}
+
+func TestUseRejectsAHandleWhoseConfigHasAnotherPool(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		a, b := openOrder{"open a", "open b"}.open(t, nil, dsn, dsn)
+		assertSharedConfigError(t, "Use", a.Use(newPlugin(t)), idempotency.ErrUnsupported)
+		fixture.RequireNoError(t, b.Use(newPlugin(t)))
 	})
 }
 
@@ -266,25 +274,20 @@ func TestConnectionKeepsItsRowsWithAReusedConfig(t *testing.T) {
 }
 
 // The connection is the only one of its pool, and is busy, so neither can be queried.
-func TestConnectionOfAnotherHandleJoinsOnlyItsOwnDatabase(t *testing.T) {
+func TestConnectionOfAnEarlierHandleDoesNotJoin(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn, observer := newOrdersDatabase(t)
-		elsewhere, otherObserver := newOrdersDatabase(t)
-		for otherDSN, want := range map[string]error{dsn: nil, elsewhere: idempotency.ErrRefused} {
-			other := fixture.OpenWithConfig(t, otherDSN, &gorm.Config{Logger: logger.Discard})
-			pool, err := other.DB()
-			fixture.RequireNoError(t, err)
-			pool.SetMaxOpenConns(1)
-			db := openSharing(t, dsn, other)
-			fixture.RequireNoError(t, db.Use(newPlugin(t)))
+		a, b := openOrders["Use on the second"].open(t, newPlugin(t), dsn, dsn)
+		pool, err := a.DB()
+		fixture.RequireNoError(t, err)
+		pool.SetMaxOpenConns(1)
 
-			forEachRow(t, other, func(conn *gorm.DB, _ string) {
-				fixture.RequireError(t, fixture.ViaDo(db, rand.Text(), func(tx *gorm.DB) error { return fixture.WriteOrder(fixture.GlobalHandle(conn, tx)) }), want)
-			})
-		}
-		fixture.AssertOrderCount(t, observer, "e", 20)
-		fixture.AssertOrderCount(t, otherObserver, "e", 0)
+		forEachRow(t, a, func(conn *gorm.DB, id string) {
+			err := fixture.ViaDo(b, id, func(tx *gorm.DB) error { return fixture.WriteOrder(fixture.GlobalHandle(conn, tx)) })
+			fixture.RequireError(t, err, idempotency.ErrRefused)
+		})
+		fixture.AssertOrderCount(t, observer, "e", 0)
 	})
 }
 
@@ -300,109 +303,11 @@ func TestUseKeepsAHandleInItsTransaction(t *testing.T) {
 	})
 }
 
-func TestHandleJoinsAnExclusiveTransactionWithoutWAL(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn := "file:" + filepath.Join(t.TempDir(), "shop.db") + "?_txlock=exclusive"
-		first := fixture.OpenDB(t, fixture.DBOptions{DSN: dsn})
-		fixture.RequireNoError(t, first.AutoMigrate(&idempotency.IdempotencyKey{}))
-		second := openSharing(t, dsn, first)
-		fixture.RequireNoError(t, fixture.ViaDo(first, "e", func(tx *gorm.DB) error { return fixture.WriteOrder(fixture.GlobalHandle(second, tx)) }))
-		fixture.AssertOrderCount(t, first, "e", 1)
-	}, testdb.SQLite)
-}
-
 func assertAdviceCount(t *testing.T, logs *fixture.LogRecorder, want int) {
 	t.Helper()
 	if warnings := logs.LinesAt("warn"); strings.Count(fmt.Sprint(warnings), sharedConfigAdvice) != want {
 		t.Errorf("got the warnings %q, want %d about the Config", warnings, want)
 	}
-}
-
-// openSharing is fixture.OpenWithConfig with the Config of earlier, which it shares in every version of GORM.
-func openSharing(t *testing.T, dsn string, earlier *gorm.DB) *gorm.DB {
-	t.Helper()
-	db := fixture.OpenWithConfig(t, dsn, earlier.Config)
-	earlier.Config = db.Config
-	return db
-}
-
-func TestHandlesWithOneConfigAndDatabaseJoinEachOther(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn, observer := newOrdersDatabase(t)
-		requireJoin := func(id string, db, other *gorm.DB) {
-			pool, err := db.DB()
-			fixture.RequireNoError(t, err)
-			pool.SetMaxOpenConns(1)
-			write := func(db *gorm.DB) error { return db.Create(&fixture.Order{Event: id}).Error }
-			for _, failure := range []error{fixture.ErrRollback, nil} {
-				fixture.RequireError(t, fixture.ViaDo(db, id, func(tx *gorm.DB) error {
-					store := fixture.GlobalHandle(other, tx)
-					fixture.AssertNoError(t, errors.Join(write(tx), store.Transaction(write), write(store), fixture.ViaDo(store, "in "+id, write)))
-					if seen := fixture.QueryValue[int](t, store, "SELECT count(*) FROM orders WHERE event = ?", id); seen != 4 {
-						t.Errorf("%s: the other handle sees %d orders, want 4", id, seen)
-					}
-					return failure
-				}), failure)
-			}
-			fixture.AssertOrderCount(t, observer, id, 4)
-			fixture.RequireNoError(t, fixture.ViaDo(other, id, fixture.MustNotRun(t)))
-		}
-
-		first := fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
-		fixture.RequireNoError(t, first.Use(newPlugin(t)))
-		requireJoin("Use between", first, openSharing(t, dsn, first))
-
-		first = fixture.OpenWithConfig(t, dsn, &gorm.Config{Logger: logger.Discard})
-		second := openSharing(t, dsn, first)
-		fixture.RequireNoError(t, first.Use(newPlugin(t)))
-		requireJoin("Use afterwards", second, first)
-	})
-}
-
-func TestDatabasesInMemoryAreToldApart(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		named := func() string { return "file:" + rand.Text() + "?mode=memory&cache=shared" }
-		common := named()
-		for dsns, want := range map[[2]string]error{
-			{common, common}:         nil,
-			{named(), named()}:       idempotency.ErrRefused,
-			{":memory:", ":memory:"}: idempotency.ErrRefused,
-		} {
-			first := fixture.OpenDB(t, fixture.DBOptions{DSN: dsns[0]})
-			fixture.RequireNoError(t, first.AutoMigrate(&idempotency.IdempotencyKey{}))
-			second := openSharing(t, dsns[1], first)
-			fixture.AssertError(t, fixture.ViaDo(first, "e", func(tx *gorm.DB) error { return fixture.WriteOrder(fixture.GlobalHandle(second, tx)) }), want)
-		}
-	}, testdb.SQLite)
-}
-
-func TestInitialSearchPathTellsDatabasesApart(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		dsn, admin := newOrdersDatabase(t)
-		role := "role_" + strings.ToLower(rand.Text())
-		fixture.MustExec(t, admin, fmt.Sprintf(`CREATE ROLE %s; CREATE SCHEMA AUTHORIZATION %[1]s; CREATE SCHEMA "A,""b"`, role))
-		t.Cleanup(func() { fixture.MustExec(t, admin, fmt.Sprintf("DROP SCHEMA %s; DROP ROLE %[1]s", role)) })
-		for parameter, want := range map[[2]string]error{
-			{"application_name", "second"}:            nil,
-			{"search_path", "public"}:                 nil,
-			{"search_path", `absent,PUBLIC,"public"`}: nil,
-			{"search_path", "absent"}:                 idempotency.ErrRefused,
-			{"search_path", `"A,""b",public`}:         idempotency.ErrRefused,
-			{"role", role}:                            idempotency.ErrRefused,
-		} {
-			t.Log(parameter)
-			first := fixture.OpenDB(t, fixture.DBOptions{DSN: dsn})
-			second := openSharing(t, fixture.WithParameter(dsn, parameter[0], parameter[1]), first)
-			fixture.AssertError(t, fixture.ViaDo(first, rand.Text(), func(tx *gorm.DB) error {
-				fixture.MustExec(t, tx, "SET LOCAL search_path = public, information_schema")
-				return fixture.WriteOrder(fixture.GlobalHandle(second, tx))
-			}), want)
-		}
-	}, testdb.PostgreSQL)
 }
 
 // A retry loop, or a suite of tests, reuses a Config whose earlier handles are no longer in use.
