@@ -1,8 +1,10 @@
 package canonjson
 
 import (
+	"encoding/json/jsontext"
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 )
 
@@ -12,9 +14,8 @@ type Pointer string
 
 // RFC 6901 has exactly one encoding for each location: in a name, / is written as ~1 and ~ as ~0.
 var (
-	pointerSyntax    = regexp.MustCompile(`^(/([^/~]|~[01])*)+$`)
-	pointerEscaper   = strings.NewReplacer("~", "~0", "/", "~1")
-	pointerUnescaper = strings.NewReplacer("~0", "~", "~1", "/")
+	pointerSyntax  = regexp.MustCompile(`^(/([^/~]|~[01])*)+$`)
+	pointerEscaper = strings.NewReplacer("~", "~0", "/", "~1")
 )
 
 // ParsePointer validates a pointer. It rejects "", the whole document, because ignoring that would leave nothing.
@@ -27,13 +28,7 @@ func ParsePointer(text string) (Pointer, error) {
 }
 
 // Names returns the names of the members, or the indexes of the elements, that lead to the value.
-func (p Pointer) Names() []string {
-	names := strings.Split(string(p), "/")[1:]
-	for i, name := range names {
-		names[i] = pointerUnescaper.Replace(name)
-	}
-	return names
-}
+func (p Pointer) Names() []string { return slices.Collect(jsontext.Pointer(p).Tokens()) }
 
 // descend returns the pointers that lead into the named member or element, relative to it. It also reports whether a
 // pointer refers to that member or element itself.
