@@ -3,15 +3,12 @@ package sqltext
 // IsLockingRead reports whether query is a SELECT that locks rows.
 func IsLockingRead(query string) bool {
 	l := lexer{text: query}
-	for previous := range l.statements() {
-		if !previous.is("SELECT", "WITH") {
+	for first := range l.statements() {
+		if !first.is("SELECT", "WITH") {
 			return false
 		}
-		for t := l.next(); !t.endsStatement(); t = l.next() {
-			if startsLockingClause(previous, t) {
-				return true
-			}
-			previous = t
+		if !l.hasNoLockOr() {
+			return true
 		}
 	}
 	return false
@@ -20,15 +17,9 @@ func IsLockingRead(query string) bool {
 // TakesLock reports whether a statement of PostgreSQL locks rows, a table or an advisory lock, other than by writing.
 func TakesLock(query string) bool {
 	l := lexer{text: query}
-	for previous := range l.statements() {
-		if previous.is("LOCK") {
+	for first := range l.statements() {
+		if first.is("LOCK") || !l.hasNoLockOr(advisoryLockFunctions...) {
 			return true
-		}
-		for t := l.next(); !t.endsStatement(); t = l.next() {
-			if startsLockingClause(previous, t) || t.is(advisoryLockFunctions...) {
-				return true
-			}
-			previous = t
 		}
 	}
 	return false

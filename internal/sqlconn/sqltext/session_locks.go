@@ -9,7 +9,6 @@ import (
 // is not true of settings and temporary tables.
 func (s Syntax) ChangesSession(query string) bool {
 	mayLock := mentionsLock(query)
-	mayHaveSeveral := strings.Contains(query, ";")
 	l := s.lexer(query)
 	for first := range l.statements() {
 		first = l.skipSetStatement(first)
@@ -18,8 +17,6 @@ func (s Syntax) ChangesSession(query string) bool {
 			return true
 		case mayLock && !l.find(sessionLockFunctions...).endsStatement():
 			return true
-		case !mayHaveSeveral:
-			return false // This saves reading the rest of an ordinary statement.
 		}
 	}
 	return false
