@@ -44,10 +44,8 @@ func sleepBetween(ctx context.Context, shortest, longest time.Duration, deadline
 		return 0, false
 	}
 	pause := shortest + rand.N(longest-shortest) //nolint:gosec // Jitter is not a secret.
-	timer := time.NewTimer(min(pause, remaining))
-	defer timer.Stop()
 	select {
-	case <-timer.C:
+	case <-time.After(min(pause, remaining)):
 	case <-ctx.Done():
 	}
 	return time.Since(began), ctx.Err() == nil

@@ -126,14 +126,11 @@ func (p *Pass[K]) enqueue(g *Gate[K], key K, wait time.Duration) (*Pass[K], erro
 
 // await blocks until the pass is admitted, or removes it from the queue.
 func (p *Pass[K]) await(ctx context.Context, wait time.Duration) (*Pass[K], error) {
-	timer := time.NewTimer(wait)
-	defer timer.Stop()
-
 	expired := false
 	select {
 	case <-p.turn:
 	case <-ctx.Done():
-	case <-timer.C:
+	case <-time.After(wait):
 		expired = true
 	}
 	// If several cases are ready, select picks any. A context that has ended always takes precedence.
