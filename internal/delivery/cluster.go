@@ -31,14 +31,7 @@ func (d *Delivery) findOnAnyNode(ctx context.Context) Result {
 	if reader == nil {
 		return notFound()
 	}
-	row, err := reader.FindInCluster(ctx, d.Key)
-	if err != nil {
-		return Failure(err)
-	}
-	if row == nil {
-		return notFound()
-	}
-	return d.resultOf(store.StoredAs(*row))
+	return d.resultOfLookup(reader.FindInCluster(ctx, d.Key))
 }
 
 // dropLostKeys removes the keys that another node has committed from a failed attempt, and sets their results.
