@@ -238,8 +238,8 @@ var recoveryMutants = []mutant{
 	{
 		name:  "web-ui-accepts-cross-origin-actions",
 		file:  "internal/operator/webui/handler.go",
-		old:   "protection.Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)",
-		new:   "h.serveAction(w, r)",
+		old:   "case http.NewCrossOriginProtection().Check(r) != nil:",
+		new:   "case false:",
 		pkg:   "tickets",
 		tests: []string{"TestActionsNeedTheOptionAndTheSameOrigin"},
 	},

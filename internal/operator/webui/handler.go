@@ -59,13 +59,13 @@ func (h handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case !h.config.Actions.Enabled:
 		w.Header().Set("Allow", "GET, HEAD")
 		http.Error(w, "The web UI is read-only. Use GET or HEAD.", http.StatusMethodNotAllowed)
-	case r.Method == http.MethodPost:
-		protection := http.NewCrossOriginProtection()
-		protection.SetDenyHandler(http.HandlerFunc(h.denyAction))
-		protection.Handler(http.HandlerFunc(h.serveAction)).ServeHTTP(w, r)
-	default:
+	case r.Method != http.MethodPost:
 		w.Header().Set("Allow", "GET, HEAD, POST")
 		http.Error(w, "Use GET, HEAD or POST.", http.StatusMethodNotAllowed)
+	case http.NewCrossOriginProtection().Check(r) != nil:
+		h.denyAction(w, r)
+	default:
+		h.serveAction(w, r)
 	}
 }
 
