@@ -79,7 +79,7 @@ func (s *Subtx) Enter(ctx context.Context) context.Context {
 	pprof.SetGoroutineLabels(ctx)
 	s.labels = goroutineLabels()
 	if s.labels == nil {
-		return ctx // The compiler is not supported. See labels_other.go.
+		return ctx // The runtime does not expose the labels: see CanTrackGoroutines.
 	}
 
 	goroutines.mu.Lock()

@@ -1,5 +1,3 @@
-//go:build gc
-
 package sharedtx
 
 import "unsafe"
