@@ -23,59 +23,34 @@ const firstCrashedEvent = 2
 // inboxAdvice ends the failures that a worker of an inbox can cause.
 const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 
-// CrashPoints tests that a handler processes an event exactly once, wherever its database connection breaks. Unlike in
-// a real crash, the process keeps its memory.
+// CrashPoints tests that a handler processes an event exactly once, wherever its database connection breaks. It breaks the
+// connection before and after each request of a delivery, including COMMIT, and then redelivers the event. db and deliver
+// have the same requirements as for [Hammer]. The test passes if:
 //
-// It breaks the connection twice for each database request of a delivery: before the server receives the request, and
-// after the server has executed it, so that the reply is lost. This includes a COMMIT with an unknown outcome. Each
-// crash uses a new event, which is then redelivered. Pings are not interrupted. The test passes if:
-//
-//   - a delivery writes before it reports success: it calls Idempotent or Do, or stores the event for a worker;
+//   - a delivery calls Idempotent or Do, or stores the event for a worker, before it reports success;
 //   - the interrupted delivery committed a key, or returned an error that is [idempotency.Retryable] and not ErrSkip;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
-//   - the events change a row or store a response with Respond, or [WithoutRows] is set;
-//   - the event changed as many rows as an event without a crash, both inside and outside the handler's transaction.
+//   - the event changed as many rows as event 1, which gets no crash.
 //
-// Within the limitations below, this finds writes that survive a rollback, such as those on another connection. It also
-// finds writes after the commit, which a crash loses because the retry is a replay. If that loss is acceptable, pass the
-// table to [WithExempt]. The requirements for db and deliver are the same as for [Hammer].
+// Each crash uses a new event, so give each event its own data, such as an order. If the data runs out, the failure says
+// for how many events to seed. Call CrashPoints once for each branch of the handler.
 //
-// Events 0 and 1 get no crash. Event 0 comes first so that it makes any writes that happen only once, such as the
-// insert of a row that all events share. Event 1 is the baseline: each event with a crash must change as many rows as
-// event 1 did.
-//
-// Give each event its own data, such as an order. CrashPoints uses two events for each request of a delivery, and a few
-// more. If the data runs out, so that an event fails or changes fewer rows than event 1, the test fails and says for
-// how many events to seed. A test that passes logs the number of crashes.
-//
-// The simulated error overrules a handler's ErrSkip, as a real one does. Except on SQLite, the error is also transient,
-// so webhook.Handler retries the delivery itself. The error of a crash at the delivery's claim of its key is not
-// transient. Handler then responds with a failure, which tests whether your code around the endpoint passes that
-// failure on.
+// Test the handler of an inbox without its inbox: pass it to webhook.Handler, or call it in Do. A worker gets no crashes,
+// so a faulty handler would pass.
 //
 // # Limitations
 //
-//   - CrashPoints counts changed rows, so it can miss a misplaced write that changes nothing when it is repeated, such
-//     as a status update or Inbox.Add. It misses such a write on a second pool. It also misses one after the commit, if
-//     your code ignores the write's error and a redelivery repeats the write.
-//   - It misses a write to another database, and a late goroutine's write with tx or the delivery's context, which has ended.
-//   - An update that sets only a timestamp, as Association's Append does, changes no row within the same millisecond or
-//     second. The test then fails at random: pass that table to [WithExempt].
-//   - Only the writes that event 1 makes are tested, and not those that only event 0 makes. The log names any table
-//     that only event 0 has changed.
-//   - If a delivery makes two calls, CrashPoints misses an ignored error of one, because that call may be optional.
-//   - If events take different branches of a handler, a crash at a request of one branch, such as its first UPDATE,
-//     also counts for the corresponding request of the others. To test each branch fully, call CrashPoints once for
-//     each kind of event.
-//   - Likewise, if a cache sometimes skips a request, a crash at that request can count for a similar one, such as the
-//     next SELECT, which is then not tested. The commit of the key still gets its own crashes.
-//   - A batch can be split after a crash. If its handler updates one row for all events, pass that table to [WithExempt].
+// CrashPoints [misses some bugs], including these:
 //
-// # Handlers of an inbox
+//   - a misplaced write that changes nothing when it is repeated, such as a status update or Inbox.Add
+//   - a write that only event 0 makes, or a request that a cache sometimes skips
+//   - an ignored error of one call, if a delivery makes two
+//   - state that a real crash would lose, because the process keeps its memory
 //
-// Test such a handler without its inbox: pass it to webhook.Handler, as examples/inbox does, or call it in Do. Do not call
-// Run or RunOnce in deliver. A worker in the background gets no crashes, so a faulty handler would pass. A crash in RunOnce
-// only postpones the message, so a correct handler would fail.
+// Pass a table to [WithExempt] if you can afford to lose its writes after the commit, if an update sets only its timestamp,
+// or if a batch updates one of its rows for all events.
+//
+// [misses some bugs]: https://github.com/gorm-idempotency/idempotency/blob/main/docs/testing.md#which-test-finds-which-bug
 func CrashPoints(t testing.TB, db *gorm.DB, deliver Deliver, opts ...Option) {
 	t.Helper()
 	c := &crashTest{harness: newHarness(t, db, deliver, opts)}

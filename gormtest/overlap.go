@@ -38,51 +38,33 @@ var (
 		"and its deadlines must allow for a hold of a few seconds")
 )
 
-// Overlap shows what happens if other code runs while a delivery's writes are not yet committed:
+// Overlap runs other code while a delivery's writes are not yet committed, so that a [race] shows in every run:
 //
-//  1. It calls deliver, and holds the delivery after its handler has returned, just before the commit.
+//  1. It calls deliver, which must process one new event or batch on db, and holds that delivery just before its first commit.
 //  2. It calls other, and waits until that has returned, or is blocked by one of the delivery's locks.
 //  3. It lets the delivery commit, waits for both functions, and returns their errors.
 //
-// Overlap does not detect a race itself, so check the errors and the rows afterwards. If other acts on a row that the
-// delivery has changed, as in a lost update or a status check that passes twice, your check can see that in every run:
+// Overlap does not detect a race itself, so check the errors and the rows afterwards:
 //
 //	paid, cancelled := gormtest.Overlap(t, gormDB,
 //		func(ctx context.Context) error { return shop.ReceivePayment(ctx, "evt_1", order.ID) },
 //		func(ctx context.Context) error { return shop.Cancel(ctx, order.ID) },
 //	)
 //
-// Build the application once, on db. deliver must process one new event or batch: with Idempotent, an HTTP endpoint or the
-// inbox's RunOnce. other can be a second event, another endpoint, or an old version on its own pool. A duplicate of the held
-// event only waits for it, and can get ErrInFlight. See docs/existing-apps.md#testing-for-races.
+// The test fails if deliver commits no new key, or if a function panics or exceeds the timeout of [WithTimeout]. The other
+// options do not apply. Deadlines must allow for a hold of three seconds. Stop background workers first.
+//
+// db needs the plugin, at least three connections, and a database that no other test is using: Overlap creates a trigger
+// there, and ends open transactions after a failure. On MySQL and MariaDB, connect as root, and on MySQL keep
+// performance_schema on. SQLite is not supported.
 //
 // Overlap misses a race in these cases:
 //
-//   - It is in the middle of the held handler. To test a handler's own reads, pass a second event as other, or use [Hammer].
-//   - deliver commits several times, and the race is not with the first commit.
-//   - other is blocked before it reads the row, or a background worker is.
-//   - other takes more than half of Config.HandlerTimeout to reach the row.
-//   - other stays away from the database for two seconds before it reads the row.
+//   - The race is in the middle of the held handler. To test its reads, pass a second event as other.
+//   - Before other reads the row, it is blocked, idles for two seconds, or takes half of Config.HandlerTimeout.
+//   - The write follows SET CONSTRAINTS ALL IMMEDIATE on PostgreSQL, or a call inside another transaction on MySQL or MariaDB.
 //
-// The last two cases add a line to the test's log. So does a wait for a mutex, which the database cannot show: step 2 then
-// ends after two to three seconds, and the application's deadlines must allow for that. Stop background workers, because
-// their polls extend that wait to the timeout of [WithTimeout].
-//
-// The test fails if deliver does not reach the commit of a new key, or if a function panics or exceeds the timeout of
-// [WithTimeout]. The other options do not apply. If the commit itself fails, Overlap only returns deliver's error.
-//
-// db must have the plugin, a pool of at least three connections, and a database that no other test is using, such as one
-// from [Open]. Overlap holds the commit with a trigger on the key table, and drops it afterwards. After a failure, it first
-// ends the sessions that could prevent that: on PostgreSQL, those whose open transaction has written to the key table, and
-// on MySQL and MariaDB, every session of the database that has an open transaction.
-//
-//   - On PostgreSQL, SET CONSTRAINTS ALL IMMEDIATE in a handler holds the delivery at that statement, so a race with its later
-//     writes is missed.
-//   - On MySQL and MariaDB, connect as root: Overlap needs the PROCESS privilege, and with a binary log also SUPER. On MySQL,
-//     performance_schema must be on and readable, or Overlap can release the commit too early or too late.
-//   - On MySQL and MariaDB, a call inside another transaction or handler is held as it returns, so a race with that
-//     transaction's later writes is missed.
-//   - SQLite is not supported, because its triggers cannot wait.
+// [race]: https://github.com/gorm-idempotency/idempotency/blob/main/docs/testing.md#race-tests
 func Overlap(t testing.TB, db *gorm.DB, deliver, other func(context.Context) error, opts ...Option) (deliverErr, otherErr error) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
