@@ -13,6 +13,7 @@ import (
 // Check the state of a table before you rely on its figures. If it is [TableUnreadable], they are unknown: zero in
 // Sources, and null in JSON.
 type Backlog struct {
+	// FailuresTable and InboxTable report whether the figures of those tables are known.
 	FailuresTable TableStatus
 	InboxTable    TableStatus
 
@@ -22,6 +23,7 @@ type Backlog struct {
 
 // TableStatus tells whether the figures of the failures table or the inbox table are known.
 type TableStatus struct {
+	// State is whether the table could be read.
 	State TableState `json:"state"`
 
 	// Problem is the reason for [TableUnreadable], and otherwise empty.
@@ -46,6 +48,7 @@ const (
 
 // SourceBacklog is the part of a [Backlog] that belongs to one source. An age is zero if there is no such event.
 type SourceBacklog struct {
+	// Source is the source's name.
 	Source string
 
 	// Failures is the number of events that failed outside the inbox, and have not been processed or discarded since.

@@ -1,13 +1,13 @@
-// Package doctor checks the health of the idempotency_keys table and the inbox, suggests a fix for each problem, and
-// counts the events that have not been processed. It covers only problems that are specific to this library. Use your
-// database monitoring for dead rows and index sizes.
+// Package doctor checks the health of the idempotency_keys table and the inbox, suggests a fix for each problem, and counts
+// the events that have not been processed.
 //
-// Call [Inspect] from a periodic job. Do not use its findings as a readiness probe, because most of them do not stop
-// deliveries: use [idempotency.CheckSchema].
+// Call [Inspect] from a periodic job. Most findings do not stop deliveries, so use [idempotency.CheckSchema] for a
+// readiness probe.
 //
 // # Checks
 //
-// docs/operations.md#findings explains each check. Which of them run depends on the database:
+// The manual explains [each finding]. Which checks run depends on the database:
+//
 //   - All databases: schema, overdue-keys, missing-index, failures-index and failures-table. After a schema finding, the
 //     other checks of the keys do not run. A failures table that is known to be missing is not a finding.
 //   - With an inbox table: dead-letters, failing-messages, uncounted-messages, stalled-inbox, inbox-schema and inbox-index.
@@ -17,16 +17,15 @@
 //   - MySQL and MariaDB: no-transactions, not-durable and replica.
 //   - Group Replication: also multi-primary and outside-group.
 //
-// The checks see only what their own role may see. For long-holder, connect to the primary, as the application's role
-// or one with pg_read_all_stats.
+// The checks see only what their own role may see. For long-holder, connect to the primary, as the application's role or
+// one with pg_read_all_stats.
 //
-// To detect keys that are deleted too early, on any database, set each source's RetryHorizon and read [Report.OldestKeys].
 // The finding deleted-early detects only the loss of the oldest tenth of the table or more, and only until the next
-// ANALYZE, which autovacuum usually runs within a minute.
+// ANALYZE, usually within a minute. So also set each source's RetryHorizon, and read [Report.OldestKeys].
 //
-// # Dependencies
+// The package imports GORM and this module's own packages, but no database driver.
 //
-// The package imports the root package and GORM, and no database driver.
+// [each finding]: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#findings
 package doctor
 
 import (
@@ -55,6 +54,7 @@ type Finding struct {
 	// Check identifies the problem, such as "overdue-keys". It is stable across versions, so alerts can rely on it.
 	Check string `json:"check"`
 
+	// Severity is the urgency of the problem.
 	Severity Severity `json:"severity"`
 
 	// Message describes the problem, with numbers and their units.
@@ -94,23 +94,15 @@ type Report struct {
 	OldestKeys []OldestKey `json:"oldest_keys"`
 }
 
-// Inspect checks the health of the idempotency_keys table and the inbox, using the retention settings of the plugin
-// that is registered on db. It is read-only, and cheap enough to run every minute.
-//
-// On PostgreSQL it samples the keys. Each statement waits at most 500 ms for a lock, and runs for at most 5 s. On MySQL
-// and SQLite it counts up to 100,000 keys, and reads any expired keys that a longer retention protects. There, only ctx
-// limits its duration.
-//
-// For [Report.Backlog] it also counts all failures, and up to about 100,000 messages of the inbox. On Citus it reads all messages.
-// If it cannot read one of those two tables before the deadline of ctx, it reports [TableUnreadable], and does not fail.
-//
-// For [Report.OldestKeys] it sends several queries per source, which normally read few keys. If a source began late, they
-// read all of its keys, or the older keys of other sources. These queries come last. Together they have 15 s, or half of
-// the time that is left before the deadline of ctx. A source that is not read by then has an [OldestKey.Problem], and
-// Inspect does not fail.
+// Inspect checks the health of the idempotency_keys table and the inbox, using the retention settings of the plugin that is
+// registered on db. It is read-only, and cheap enough to run every minute.
 //
 // A problem with the table is a finding, not an error. Inspect returns an error, and no report, if a check of the keys
-// could not run: db is invalid or in a transaction, ctx is done, or the database returned an error.
+// could not run: db is invalid or in a transaction, ctx is done, or the database returned an error. Figures that it cannot
+// read in time are marked with [TableUnreadable] or [OldestKey.Problem].
+//
+// On PostgreSQL, each statement waits at most 500 ms for a lock, and runs for at most 5 seconds. On MySQL and SQLite, only
+// ctx limits the duration of the checks, so give it a deadline.
 func Inspect(ctx context.Context, db *gorm.DB) (*Report, error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {

@@ -10,6 +10,7 @@ import (
 //
 // Check Problem before you rely on Age.
 type OldestKey struct {
+	// Source is the source's name.
 	Source string
 
 	// Age is the time since the key was claimed. It is zero if the source has no keys, or if there is a Problem.
@@ -18,6 +19,7 @@ type OldestKey struct {
 	// was shortened, or if older keys have no expiry time.
 	Age time.Duration
 
+	// RetryHorizon is how long the source's provider retries.
 	RetryHorizon time.Duration
 
 	// Note explains an Age that is known and less than RetryHorizon, and says what to do. It is otherwise empty.

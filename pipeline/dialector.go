@@ -10,7 +10,7 @@ import (
 	"gorm.io/gorm"
 )
 
-// Open is like Open in gorm.io/driver/postgres, but enables pipelining.
+// Open is like Open in gorm.io/driver/postgres, but enables pipelining. The package comment lists the differences.
 //
 // The result is not a *postgres.Dialector, but the handle's Dialector is one after gorm.Open. Passing that to gorm.Open
 // again opens a pool without pipelining.
