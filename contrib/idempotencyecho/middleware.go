@@ -1,20 +1,19 @@
-// Package idempotencyecho provides Echo 5 middleware that processes each request once. The idempotency key, the
-// handler's GORM writes and its response commit in one transaction. Duplicates skip the handler and receive the stored
-// response.
+// Package idempotencyecho provides Echo 5 middleware that processes each request once. Duplicates skip the handler and
+// receive the stored response.
 //
 //	e.POST("/orders", createOrder, idempotencyecho.IdempotencyKey(gormDB, customerID))
 //	e.POST("/webhooks/stripe", receiveEvent, idempotencyecho.EventID(gormDB, webhook.Stripe(secret)))
 //
-// Install the middleware after authentication. The handler writes through gormDB.WithContext(c.Request().Context()). Its
-// response is buffered, and sent after the commit.
+// Install the middleware after authentication, logging and recovery. The handler writes through
+// gormDB.WithContext(c.Request().Context()).
 //
-// If the handler returns an error, its writes roll back. The error reaches outer middleware and Echo's error handler
-// unchanged, except for an ErrSkip or Permanent that [idempotency.Do] would overrule. A response that the handler has already
-// written is sent if its status is 400 or above, and discarded otherwise.
-//
-// Behind IdempotencyKey, a 4xx that would discard a write becomes 500: see docs/http-middleware.md#denials-after-a-write.
+// If the handler returns an error, its writes roll back, and the error reaches Echo's error handler. A response that it has
+// already written is sent only if its status is 400 or above. Read the [rules for every router], and the [README].
 //
 // The package imports only Echo, GORM, the standard library, and the packages idempotency, webhook and verdict.
+//
+// [rules for every router]: https://github.com/gorm-idempotency/idempotency/blob/main/contrib/README.md#gin-echo-and-fiber
+// [README]: https://github.com/gorm-idempotency/idempotency/blob/main/contrib/idempotencyecho/README.md
 package idempotencyecho
 
 import (
@@ -27,11 +26,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// IdempotencyKey returns middleware that deduplicates POST, PUT, PATCH and DELETE requests by their Idempotency-Key
-// header. [webhook.IdempotencyKey] describes which responses commit, and the options.
-//
-// caller returns a stable identifier of the authenticated caller, such as a customer ID. Keys are scoped to the caller,
-// method and path. A request whose caller is "" is rejected with 401.
+// IdempotencyKey is [webhook.IdempotencyKey] for Echo: it processes an API request once per Idempotency-Key header. caller
+// returns a stable ID of the authenticated caller, such as a customer ID.
 //
 // IdempotencyKey panics if db does not have the plugin or caller is nil.
 func IdempotencyKey(db *gorm.DB, caller func(*echo.Context) string, opts ...webhook.Option) echo.MiddlewareFunc {
@@ -49,8 +45,7 @@ func IdempotencyKey(db *gorm.DB, caller func(*echo.Context) string, opts ...webh
 	}
 }
 
-// EventID returns middleware that verifies a provider's webhooks, and deduplicates them by their event ID.
-// [webhook.EventID] describes which responses commit, and the options.
+// EventID is [webhook.EventID] for Echo: it verifies a provider's webhooks, and processes each event once.
 //
 // EventID panics if db does not have the plugin or sender is invalid.
 func EventID(db *gorm.DB, sender webhook.Sender, opts ...idempotency.Option) echo.MiddlewareFunc {

@@ -1,20 +1,20 @@
-// Package idempotencygin provides gin middleware that processes each request once. The idempotency key, the handler's
-// GORM writes and its response commit in one transaction. Duplicates skip the handler and receive the stored response.
+// Package idempotencygin provides gin middleware that processes each request once. Duplicates skip the handler and receive
+// the stored response.
 //
 //	r.POST("/orders", idempotencygin.IdempotencyKey(gormDB, customerID), createOrder)
 //	r.POST("/webhooks/stripe", idempotencygin.EventID(gormDB, webhook.Stripe(secret)), receiveEvent)
 //
-// Install the middleware after authentication and before the handler. The handler writes through
-// gormDB.WithContext(c.Request.Context()). Its response is buffered, and sent after the commit.
+// Install the middleware after authentication, logging and recovery, and before the handler. The handler writes through
+// gormDB.WithContext(c.Request.Context()).
 //
-// A handler that calls c.Error, or aborts without a status, is rolled back. A response that it has written is sent if
-// its status is 400 or above, and discarded otherwise. Outer middleware can then respond to the error. If none does,
-// the client receives the error status that the handler set, or 500. In c.Errors, an ErrSkip or Permanent is replaced if
-// [idempotency.Do] would overrule it.
-//
-// Behind IdempotencyKey, a 4xx that would discard a write becomes 500: see docs/http-middleware.md#denials-after-a-write.
+// If the handler calls c.Error, or aborts without a status, its writes roll back. A response that it has already written is
+// sent only if its status is 400 or above. Otherwise outer middleware can respond, and the status defaults to the handler's
+// error status, or 500. Read the [rules for every router], and the [README].
 //
 // The package imports only gin, GORM, the standard library, and the packages idempotency, webhook and verdict.
+//
+// [rules for every router]: https://github.com/gorm-idempotency/idempotency/blob/main/contrib/README.md#gin-echo-and-fiber
+// [README]: https://github.com/gorm-idempotency/idempotency/blob/main/contrib/idempotencygin/README.md
 package idempotencygin
 
 import (
@@ -30,11 +30,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
 
-// IdempotencyKey returns middleware that deduplicates POST, PUT, PATCH and DELETE requests by their Idempotency-Key
-// header. [webhook.IdempotencyKey] describes which responses commit, and the options.
-//
-// caller returns a stable identifier of the authenticated caller, such as a customer ID. Keys are scoped to the caller,
-// method and path. A request whose caller is "" is rejected with 401.
+// IdempotencyKey is [webhook.IdempotencyKey] for gin: it processes an API request once per Idempotency-Key header. caller
+// returns a stable ID of the authenticated caller, such as a customer ID.
 //
 // IdempotencyKey panics if db does not have the plugin or caller is nil.
 func IdempotencyKey(db *gorm.DB, caller func(*gin.Context) string, opts ...webhook.Option) gin.HandlerFunc {
@@ -46,8 +43,7 @@ func IdempotencyKey(db *gorm.DB, caller func(*gin.Context) string, opts ...webho
 	})
 }
 
-// EventID returns middleware that verifies a provider's webhooks, and deduplicates them by their event ID.
-// [webhook.EventID] describes which responses commit, and the options.
+// EventID is [webhook.EventID] for gin: it verifies a provider's webhooks, and processes each event once.
 //
 // EventID panics if db does not have the plugin or sender is invalid.
 func EventID(db *gorm.DB, sender webhook.Sender, opts ...idempotency.Option) gin.HandlerFunc {

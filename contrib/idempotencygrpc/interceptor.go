@@ -1,6 +1,32 @@
 // Package idempotencygrpc provides a gRPC server interceptor that processes a unary call once per idempotency key.
+// Streaming calls are not protected. The [README] has a complete program, and the other limitations.
 //
-// It may import gRPC, protobuf, GORM, the library's public API, and its packages verdict, txscope and logline.
+// # Status codes
+//
+// The client receives a handler's error unchanged, with two exceptions. An error without a status becomes Unavailable if a
+// transient database failure caused it. A client error, such as InvalidArgument or PermissionDenied, becomes Internal if
+// its rollback discards a write, such as a count of wrong PINs. Aborted and Canceled are not client errors.
+//
+// The interceptor's own errors have these codes:
+//
+//   - InvalidArgument if the key is missing, empty, repeated, a placeholder, longer than 255 bytes or not printable ASCII.
+//   - Unauthenticated if the caller's ID is "".
+//   - FailedPrecondition if the key was already used with a different request.
+//   - Aborted if a call with the same key is still in flight after Config.Wait.
+//   - Unavailable if the database is unavailable, or the outcome of the commit is unknown.
+//   - ResourceExhausted if the response exceeds Config.MaxResponseBytes.
+//   - Canceled or DeadlineExceeded if the call's context ends, or the handler times out.
+//   - Internal otherwise. The cause is written to db's logger.
+//
+// # Timeouts
+//
+// If the client cancels the call, disconnects or reaches its own deadline, a handler that has started gets 30 more seconds,
+// and its response is stored for the retry. Config.HandlerTimeout applies immediately, and so does an outer interceptor's
+// deadline if it is earlier than the client's.
+//
+// The package may import gRPC, protobuf, GORM, the library's public API, and its packages verdict, txscope and logline.
+//
+// [README]: https://github.com/gorm-idempotency/idempotency/blob/main/contrib/idempotencygrpc/README.md
 package idempotencygrpc
 
 import (
@@ -17,44 +43,21 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 )
 
-// UnaryServerInterceptor returns an interceptor that processes a call once per method, caller and value of the
-// idempotency-key metadata. Retries skip the handler and receive the stored response, headers and trailers, with the
-// header idempotent-replayed: true. A retry must have the same request message.
+// UnaryServerInterceptor returns an interceptor that processes a call once per method, caller and idempotency-key metadata.
+// Retries must have the same request message. They skip the handler and receive the stored response, headers and trailers,
+// with the header idempotent-replayed: true.
 //
-// The handler writes through db.WithContext(ctx). Its writes commit together with its response, and nothing is sent
-// before that commit. If the handler returns an error, its writes and the key roll back, and the client receives the
-// error unchanged, except that an error without a status becomes Unavailable if a transient database failure caused it.
-// Outer interceptors do not see an ErrSkip or Permanent that [idempotency.Do] has overruled. A panic propagates after the
-// rollback.
+// The handler writes through db.WithContext(ctx). Its writes commit together with its response, and roll back after any
+// error or panic. The package comment has the status codes and timeouts.
 //
-// A client error, such as InvalidArgument or PermissionDenied, must not discard a write, such as a count of wrong PINs. It then
-// becomes Internal, and the log has the remedies. Aborted and Canceled are no client errors, because they ask for a retry.
+// caller returns a stable ID of the authenticated caller, not an access token. Install the interceptor after authentication
+// and authorization, because a replay skips every interceptor that follows this one.
 //
-// If the client cancels the call, disconnects or reaches its own deadline, a handler that has started gets 30 more seconds,
-// and its response is stored for the retry. Config.HandlerTimeout applies immediately, and so does an outer interceptor's
-// deadline if it is earlier than the client's.
+// By default, every method needs a key, except for health checks, reflection, channelz and methods with the option
+// idempotency_level = NO_SIDE_EFFECTS. Use [Exempt] for other read-only methods. grpc.SetSendCompressor and
+// grpc.ClientSupportedCompressors fail in the handler, so call them in an outer interceptor.
 //
-// grpc.SetSendCompressor and grpc.ClientSupportedCompressors fail in the handler, so call them in an outer interceptor.
-//
-// caller returns a stable identifier of the authenticated caller, such as a customer ID, so that one caller never
-// receives another's response. Do not use an access token, because it changes. Install the interceptor after
-// authentication and authorization: a replay skips every interceptor that follows this one.
-//
-// Health checks, reflection, channelz and methods with the option idempotency_level = NO_SIDE_EFFECTS need no key. Use
-// [Exempt] for other read-only methods.
-//
-// The interceptor's own errors have these codes:
-//   - InvalidArgument if the key is missing, empty, repeated, longer than 255 bytes or not printable ASCII.
-//   - Unauthenticated if caller returns "".
-//   - FailedPrecondition if the key was already used with a different request.
-//   - Aborted if a call with the same key is still in flight after Config.Wait.
-//   - Unavailable if the database is unavailable, or the outcome of the commit is unknown.
-//   - ResourceExhausted if the response exceeds Config.MaxResponseBytes.
-//   - Canceled or DeadlineExceeded if the call's context ends, or Config.HandlerTimeout or the 30 seconds expire.
-//   - Internal otherwise. The cause is written to db's logger.
-//
-// Keys are stored under the source "grpc". UnaryServerInterceptor panics if db does not have the plugin, caller is nil
-// or an option is invalid.
+// UnaryServerInterceptor panics if db does not have the plugin, caller is nil or an option is invalid.
 func UnaryServerInterceptor(db *gorm.DB, caller func(context.Context) string, opts ...Option) grpc.UnaryServerInterceptor {
 	if caller == nil {
 		panic("idempotencygrpc: UnaryServerInterceptor: caller is nil: pass a function that returns the ID of the authenticated caller")
@@ -87,7 +90,7 @@ type settings struct {
 // logs another if the first call from grpc-gateway has no key, because the gateway drops that header by default.
 func Optional() Option { return func(s *settings) { s.optional = true } }
 
-// KeyMetadata reads the key from the named metadata instead of idempotency-key. The name is case-insensitive. It is not
+// KeyMetadata sets the case-insensitive name of the metadata that has the key. Defaults to idempotency-key. The name is not
 // part of the stored key, so existing keys remain valid.
 func KeyMetadata(name string) Option {
 	return func(s *settings) {

@@ -12,12 +12,12 @@ import (
 // Option configures [Instrument] or [ObserveTable].
 type Option func(*settings)
 
-// WithTracerProvider sets the provider of spans. The default, which nil also selects, is the global provider.
+// WithTracerProvider sets the provider of spans. Defaults to the global provider, which nil also selects.
 func WithTracerProvider(provider trace.TracerProvider) Option {
 	return func(s *settings) { s.tracerProvider = provider }
 }
 
-// WithMeterProvider sets the provider of metrics. The default, which nil also selects, is the global provider.
+// WithMeterProvider sets the provider of metrics. Defaults to the global provider, which nil also selects.
 func WithMeterProvider(provider metric.MeterProvider) Option {
 	return func(s *settings) { s.meterProvider = provider }
 }

@@ -15,18 +15,15 @@ import (
 	"github.com/gorm-idempotency/idempotency/doctor"
 )
 
-// ObserveTable registers gauges for the idempotency_keys table of db: its size, the keys that expired more than a day
-// ago, and the findings of [doctor.Inspect]. It also registers gauges for the unresolved failures, pending messages and
-// dead letters of each source, and for the oldest key of each source that has a RetryHorizon in Config.Sources. One process
-// per database is enough. db must have the plugin registered, and must not be in a transaction.
+// ObserveTable registers [gauges] for the idempotency_keys table, failed events and the inbox, from the report of
+// [doctor.Inspect]. One process per database is enough. db must have the plugin, and must not be in a transaction.
 //
-// Collecting metrics starts an inspection about once a minute, and otherwise reuses the latest report. A collection
-// waits for at most two seconds, and then reports the previous result. If an inspection fails, the gauges are absent
-// and the error is passed to otel.Handle. Other metrics are still exported. If only some gauges are absent, the reason is
-// passed to otel.Handle whenever it changes.
+// Call unregister before closing the database. It cancels a running inspection, and waits for it to end.
 //
-// Call unregister before closing the database. It cancels a running inspection and waits for it to end. Calling it again
-// has no effect.
+// Collecting metrics starts an inspection about once a minute. A collection waits for at most two seconds, and then reports
+// the previous result. Gauges that cannot be read are absent, and the reason is passed to otel.Handle.
+//
+// [gauges]: https://github.com/gorm-idempotency/idempotency/blob/main/contrib/idempotencyotel/README.md#table-gauges
 func ObserveTable(db *gorm.DB, opts ...Option) (unregister func() error, err error) {
 	config, err := idempotency.ConfigOf(db)
 	if err != nil {
