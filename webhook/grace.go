@@ -2,7 +2,6 @@ package webhook
 
 import (
 	"context"
-	"fmt"
 	"time"
 
 	"gorm.io/gorm"
@@ -85,27 +84,9 @@ func cancelAfterGrace(request, work context.Context, cancel context.CancelCauseF
 }
 
 // errClientLeft rolls back a delivery whose grace period has expired.
-var errClientLeft error = clientLeftError{}
-
-type clientLeftError struct{}
-
-func (e clientLeftError) Error() string { return "webhook: " + e.Reason() }
-
-// Reason returns the text shown in the list of failed events. See docs/troubleshooting.md.
-func (clientLeftError) Reason() string {
-	return fmt.Sprintf("the handler was still running %v after its client had left, so it was rolled back: "+
-		"move slow work to a background job", gracePeriod)
-}
+var errClientLeft = rollbackError("the handler was still running " + gracePeriod.String() + " after its client had left, " +
+	"so it was rolled back: move slow work to a background job")
 
 // errEndedWithClient rolls back a delivery whose handler appears to have stopped on the original request's context.
-var errEndedWithClient error = endedWithClientError{}
-
-type endedWithClientError struct{}
-
-func (e endedWithClientError) Error() string { return "webhook: " + e.Reason() }
-
-// Reason returns the text shown in the list of failed events. See docs/troubleshooting.md.
-func (endedWithClientError) Reason() string {
-	return "the response ended when its client left and may be truncated, so it was rolled back: " +
-		"use the context of the request that the handler receives"
-}
+const errEndedWithClient rollbackError = "the response ended when its client left and may be truncated, so it was rolled back: " +
+	"use the context of the request that the handler receives"
