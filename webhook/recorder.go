@@ -26,12 +26,6 @@ type recorder struct {
 	// ctx is the handler's context.
 	ctx context.Context
 
-	// clientLeft reports whether the original request has been cancelled.
-	clientLeft func() bool
-
-	// onStream is called when the handler turns out to stream: it flushes repeatedly, or calls CloseNotify.
-	onStream func()
-
 	// state is that of the handler, whose errors Rollback and Overrule review.
 	state *handlerState
 
@@ -78,7 +72,7 @@ type recorder struct {
 	// flushed is true once the handler has flushed.
 	flushed bool
 
-	// streams is true once onStream has been called.
+	// streams is true once the handler has flushed repeatedly, or called CloseNotify.
 	streams bool
 
 	// outlastedClient is true if the handler has written its status, or a part of its body, since the client left.
@@ -115,8 +109,6 @@ func newRecorder(ctx context.Context, w http.ResponseWriter, limit int, state *h
 	return &recorder{
 		w:             w,
 		ctx:           ctx,
-		clientLeft:    state.clientLeft,
-		onStream:      state.limitStream,
 		state:         state,
 		outer:         outer,
 		startedBefore: responseStarted(w),
@@ -180,7 +172,7 @@ func (rec *recorder) WriteHeader(status int) {
 		return // An informational response concerns only the waiting connection.
 	}
 	rec.status = status
-	rec.outlastedClient = rec.clientLeft()
+	rec.outlastedClient = rec.state.clientLeft()
 	if !rec.ginOrEcho { // gin sets the Content-Type after the status.
 		rec.freezeHeader()
 	}
@@ -204,7 +196,7 @@ func (rec *recorder) Write(data []byte) (int, error) {
 		return 0, rec.writeErr
 	}
 	if len(data) > 0 {
-		rec.outlastedClient = rec.clientLeft()
+		rec.outlastedClient = rec.state.clientLeft()
 	}
 	return rec.body.Write(data)
 }
@@ -234,7 +226,7 @@ func (rec *recorder) FlushError() error {
 	defer rec.mu.Unlock()
 	if rec.flushed { // A single flush may only acknowledge a webhook, before slow work.
 		rec.streams = true
-		rec.onStream()
+		rec.state.limitStream()
 	}
 	rec.flushed = true
 	return rec.ctx.Err()
@@ -247,7 +239,7 @@ func (rec *recorder) CloseNotify() <-chan bool {
 	defer rec.mu.Unlock()
 	if rec.closeNotify == nil {
 		rec.streams = true
-		rec.onStream()
+		rec.state.limitStream()
 		rec.closeNotify = make(chan bool, 1)
 		context.AfterFunc(rec.ctx, func() {
 			rec.closeNotify <- true
@@ -295,7 +287,7 @@ func (rec *recorder) finish() {
 	rec.freezeHeader()
 	rec.restoreOuterHeader()
 	rec.collectTrailers()
-	rec.endedWithClient = rec.clientLeft() && rec.looksTruncated()
+	rec.endedWithClient = rec.state.clientLeft() && rec.looksTruncated()
 	if rec.sent.Get("Content-Length") != "" {
 		rec.sent.Set("Content-Length", strconv.Itoa(rec.body.Len()))
 	}
