@@ -1,6 +1,7 @@
 package pipeline
 
 import (
+	"cmp"
 	"context"
 	"database/sql/driver"
 
@@ -55,14 +56,8 @@ func (c *conn) readBatch(results pgx.BatchResults) (*bufferedRows, error) {
 // closeBatch makes the connection usable again after a batch. It returns the error to report, for which readErr takes
 // precedence over an error from closing.
 func (c *conn) closeBatch(results pgx.BatchResults, readErr error) error {
-	// In pgx 5.7, after rows that ended with an error, the first Close returns that error and leaves the connection busy.
-	_ = results.Close()
-	closeErr := results.Close()
-	if readErr != nil {
-		return c.handleError(readErr)
-	}
-	if closeErr != nil {
-		return c.handleError(closeErr)
+	if err := cmp.Or(readErr, results.Close()); err != nil {
+		return c.handleError(err)
 	}
 	return nil
 }
