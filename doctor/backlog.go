@@ -124,15 +124,15 @@ func (b Backlog) MarshalJSON() ([]byte, error) {
 		source := sourceJSON{Source: s.Source, Capped: s.Capped}
 		if b.FailuresTable.State != TableUnreadable {
 			source.Failures = &s.Failures
-			source.OldestFailure = toSeconds(s.OldestFailure)
+			source.OldestFailure = new(s.OldestFailure.Seconds())
 		}
 		if b.InboxTable.State != TableUnreadable {
 			source.Pending = &s.Pending
 			source.Retrying = &s.Retrying
-			source.OldestPending = toSeconds(s.OldestPending)
-			source.Overdue = toSeconds(s.Overdue)
+			source.OldestPending = new(s.OldestPending.Seconds())
+			source.Overdue = new(s.Overdue.Seconds())
 			source.Dead = &s.Dead
-			source.OldestDead = toSeconds(s.OldestDead)
+			source.OldestDead = new(s.OldestDead.Seconds())
 		}
 		encoded.Sources = append(encoded.Sources, source)
 	}
@@ -161,11 +161,6 @@ func (b *Backlog) UnmarshalJSON(text []byte) error {
 		})
 	}
 	return nil
-}
-
-func toSeconds(duration time.Duration) *float64 {
-	seconds := duration.Seconds()
-	return &seconds
 }
 
 func fromSeconds(seconds *float64) time.Duration {

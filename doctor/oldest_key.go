@@ -40,9 +40,9 @@ type oldestKeyJSON struct {
 
 // MarshalJSON writes durations as seconds, and an unknown age as null.
 func (k OldestKey) MarshalJSON() ([]byte, error) {
-	encoded := oldestKeyJSON{Source: k.Source, RetryHorizon: toSeconds(k.RetryHorizon), Note: k.Note, Problem: k.Problem}
+	encoded := oldestKeyJSON{Source: k.Source, RetryHorizon: new(k.RetryHorizon.Seconds()), Note: k.Note, Problem: k.Problem}
 	if k.Problem == "" {
-		encoded.Age = toSeconds(k.Age)
+		encoded.Age = new(k.Age.Seconds())
 	}
 	return json.Marshal(encoded)
 }

@@ -87,7 +87,4 @@ type fatalError string
 
 func (e fatalError) Error() string { return string(e) }
 
-func isFatal(err error) bool {
-	var fatal fatalError
-	return errors.As(err, &fatal)
-}
+func isFatal(err error) bool { return errors.As(err, new(fatalError)) }

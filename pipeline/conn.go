@@ -208,8 +208,8 @@ func (c *conn) handleError(err error) error {
 
 func isStaleStatement(err error) bool {
 	const invalidStatementName = "26000"
-	var pgErr *pgconn.PgError
-	if !errors.As(err, &pgErr) {
+	pgErr, ok := errors.AsType[*pgconn.PgError](err)
+	if !ok {
 		return false
 	}
 	return pgErr.Code == invalidStatementName || pgErr.Routine == "RevalidateCachedQuery"

@@ -69,8 +69,7 @@ func readCommit(results pgx.BatchResults) (pgconn.CommandTag, error) {
 	if err == nil {
 		return results.Exec()
 	}
-	var serverErr *pgconn.PgError
-	if errors.As(err, &serverErr) && postgres.CertainlyRolledBack(err) {
+	if _, fromServer := errors.AsType[*pgconn.PgError](err); fromServer && postgres.CertainlyRolledBack(err) {
 		err = fmt.Errorf("%w: %w", pipehint.ErrLastStatement, err)
 	}
 	return pgconn.CommandTag{}, err
