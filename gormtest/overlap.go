@@ -62,7 +62,7 @@ var (
 //
 //   - The race is in the middle of the held handler. To test its reads, pass a second event as other.
 //   - Before other reads the row, it is blocked, idles for two seconds, or takes half of Config.HandlerTimeout.
-//   - The write follows SET CONSTRAINTS ALL IMMEDIATE on PostgreSQL, or a call inside another transaction on MySQL or MariaDB.
+//   - The racing write follows SET CONSTRAINTS ALL IMMEDIATE on PostgreSQL, or a call inside another transaction on MySQL or MariaDB.
 //
 // [race]: https://github.com/gorm-idempotency/idempotency/blob/main/docs/testing.md#race-tests
 func Overlap(t testing.TB, db *gorm.DB, deliver, other func(context.Context) error, opts ...Option) (deliverErr, otherErr error) {
