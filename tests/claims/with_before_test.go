@@ -99,8 +99,9 @@ func TestWithBeforeRunsOnlyForUnprocessedEvents(t *testing.T) {
 		fixture.RequirePoolIdle(t, db)
 		pool, _ := db.DB()
 		_, err = idempotency.Do(db, "s", "keys", nil, fixture.PlaceOrder("keys"), idempotency.WithBefore(func(_ context.Context, key string) error {
-			if used := pool.Stats().InUse; used != 0 || len(key) != 36 {
-				t.Errorf("got %d connections in use and key %q, want 0 and a key of 36 characters", used, key)
+			const want = "bc9e7999-b7b9-8197-b005-f96d22cefdac" // Other services remember the key, so it must never change.
+			if used := pool.Stats().InUse; used != 0 || key != want {
+				t.Errorf("got %d connections in use and key %q, want 0 and %q", used, key, want)
 			}
 			return nil
 		}))
