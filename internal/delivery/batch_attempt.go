@@ -83,8 +83,7 @@ func (a *attempt) recordInterruption() {
 	}
 }
 
-// transact runs the transaction. If the table turns out not to be migrated, it runs a second one: only this beginner
-// knows that the table needs the older claim.
+// transact runs the transaction.
 func (a *attempt) transact(beginner store.Beginner, finish finishFunc) (result Result) {
 	b := a.batch
 	handled := false
@@ -99,10 +98,6 @@ func (a *attempt) transact(beginner store.Beginner, finish finishFunc) (result R
 		return a.handle(tx, finish)
 	}
 	result, a.rollbackFailed = withTx(b.ctx, beginner, b.waitDeadline(), step)
-	unmigrated := errors.Is(result.Err, store.ErrRetryTx) && errors.Is(result.Err, store.ErrSchema)
-	if unmigrated && !handled && !a.rollbackFailed {
-		result, a.rollbackFailed = withTx(b.ctx, beginner, b.waitDeadline(), step)
-	}
 	if handled && mayHaveLost(b.ctx, result) {
 		a.dropLostKeys(beginner)
 	}

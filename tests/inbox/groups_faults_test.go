@@ -368,7 +368,12 @@ func TestEachKindOfFailedGroupIsLoggedOnce(t *testing.T) {
 		worker.runOnce()
 		worker.requireLogged(groupWarning, 1)
 
-		a.exec("ALTER TABLE idempotency_keys DROP COLUMN expires_at")
+		recorder.beforeQuery = func(s statement) error {
+			if strings.Contains(s.query, sharedCompletion) {
+				return context.DeadlineExceeded
+			}
+			return nil
+		}
 		a.add("c", "d")
 		worker.runOnce()
 		worker.requireLogged(groupWarning, 2)

@@ -1,18 +1,19 @@
 package operations
 
 import (
+	"cmp"
 	"errors"
-	"fmt"
-	"log"
 	"strings"
 	"testing"
 
+	"gorm.io/driver/postgres"
 	"gorm.io/gorm"
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/migrations"
+	"github.com/gorm-idempotency/idempotency/pipeline"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 )
 
@@ -23,71 +24,62 @@ func revertToFirstMigration(t *testing.T, db *gorm.DB) {
 		DROP TABLE idempotency_keys_failures; DELETE FROM idempotency_goose_version WHERE version_id > 1`)
 }
 
-// A process that starts before the migrations warns once, and stores expiry times as soon as they have run.
-func TestDeliveriesWorkAcrossAMigration(t *testing.T) {
+// A process that starts before the migrations runs no handler, and recovers without a restart.
+func TestDeliveriesAreRejectedUntilTheTableIsMigrated(t *testing.T) {
 	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		var logged strings.Builder
-		warnings := logger.New(log.New(&logged, "", 0), logger.Config{LogLevel: logger.Warn})
-		db := fixture.OpenDB(t, fixture.DBOptions{MaxConns: 1, GORM: gorm.Config{Logger: warnings}})
-		revertToFirstMigration(t, db)
-		hasExpiry := func(id string) bool {
-			key, err := idempotency.Lookup(t.Context(), db, "s", id)
+	dialectors := map[string]func(dsn string) gorm.Dialector{"plain": postgres.Open, "pipelined": pipeline.Open}
+	for name, dialector := range dialectors {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			db, err := gorm.Open(dialector(testdb.Of(t).DSN(t)), &gorm.Config{Logger: logger.Discard})
 			fixture.RequireNoError(t, err)
-			return key.ExpiresAt != nil
-		}
+			pool, err := db.DB()
+			fixture.RequireNoError(t, err)
+			defer pool.Close()
+			pool.SetMaxOpenConns(1)
+			fixture.RequireNoError(t, db.Use(idempotency.New(idempotency.Config{})))
+			succeed := func(*gorm.DB) error { return nil }
+			fixture.RequireNoError(t, fixture.ViaDo(db, "stored", succeed))
+			revertToFirstMigration(t, db)
 
-		for _, id := range []string{"before", "größe"} {
-			fixture.RequireProcessed(t, db, id)
-			fixture.RequireReplay(t, db, id)
-			if hasExpiry(id) {
-				t.Errorf("%s has an expiry time without the column", id)
-			}
-		}
-		if strings.Count(logged.String(), "expires_at") != 1 || !strings.Contains(logged.String(), "goose up") {
-			t.Errorf("got log %q, want one warning that names the command", logged.String())
-		}
-		err := idempotency.CheckSchema(t.Context(), db)
-		if !errors.Is(err, idempotency.ErrSchema) || strings.Count(err.Error(), "idempotency migrate up") != 1 {
-			t.Errorf("CheckSchema returned %v, want an ErrSchema that names the command once", err)
-		}
-
-		pool, err := db.DB()
-		fixture.RequireNoError(t, err)
-		fixture.RequireNoError(t, migrations.Up(t.Context(), pool))
-		fixture.RequireReplay(t, db, "before")
-		fixture.RequireProcessed(t, db, "after")
-		if !hasExpiry("after") {
-			t.Error("a key claimed after the migration has no expiry time")
-		}
-	}, testdb.LegacySchemas)
-}
-
-// The failed first claim must not cost the surrounding transaction anything, even past its limit of savepoints.
-func TestNestedCallsWorkBeforeAMigration(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		db := fixture.OpenDB(t, fixture.DBOptions{})
-		revertToFirstMigration(t, db)
-		const rounds = 70
-		write := func(tx *gorm.DB) error { return fixture.InsertOrder(tx, "nested") }
-		writeBatch := func(tx *gorm.DB, _ []idempotency.Event) error { return write(tx) }
-
-		_, err := idempotency.Do(db, "s", "outer", nil, func(tx *gorm.DB) error {
-			for round := range rounds {
-				id := fmt.Sprint(round)
-				writeErr := write(db)
-				_, doErr := idempotency.Do(tx, "single", id, nil, write)
-				_, batchErr := idempotency.DoBatch(tx, "batch", []idempotency.Event{{ID: id}}, writeBatch)
-				if err := errors.Join(writeErr, doErr, batchErr); err != nil {
-					return err
+			for _, id := range []string{"new", "größe"} {
+				for entryPoint, err := range callEachEntryPoint(t, db, id) {
+					if !errors.Is(err, idempotency.ErrSchema) || strings.Count(err.Error(), "idempotency migrate up") != 1 {
+						t.Errorf("%s of %q returned %v, want an ErrSchema that names the command once", entryPoint, id, err)
+					}
 				}
 			}
-			return nil
+
+			_, err = idempotency.Replay(db, "s", "stored", nil) // It claims nothing, and does not read the expiry time.
+			fixture.RequireNoError(t, err)
+
+			fixture.RequireNoError(t, migrations.Up(t.Context(), pool))
+			fixture.RequireReplay(t, db, "stored")
+			fixture.RequireNoError(t, fixture.ViaDo(db, "new", succeed))
+			fixture.AssertKeyCount(t, db, "s", 2)
 		})
-		fixture.RequireNoError(t, err)
-		fixture.AssertOrderCount(t, db, "nested", 3*rounds)
-		fixture.AssertKeyCount(t, db, "single", rounds)
-		fixture.AssertKeyCount(t, db, "batch", rounds)
-	}, testdb.LegacySchemas)
+	}
+}
+
+// callEachEntryPoint returns the error of each. No handler may run.
+func callEachEntryPoint(t *testing.T, db *gorm.DB, id string) map[string]error {
+	t.Helper()
+	handle := func(*gorm.DB) error {
+		t.Error("a handler has run")
+		return nil
+	}
+	do := func(db *gorm.DB) error { return fixture.ViaDo(db, id, handle) }
+	doBatch := func(db *gorm.DB) error {
+		results, err := idempotency.DoBatch(db, "s", []idempotency.Event{{ID: id}}, func(tx *gorm.DB, _ []idempotency.Event) error { return handle(tx) })
+		return cmp.Or(err, results[0].Err)
+	}
+	_, lookupErr := idempotency.Lookup(t.Context(), db, "s", id)
+	return map[string]error{
+		"CheckSchema":    idempotency.CheckSchema(t.Context(), db),
+		"Do":             do(db),
+		"joined Do":      db.Transaction(do),
+		"DoBatch":        doBatch(db),
+		"joined DoBatch": db.Transaction(doBatch),
+		"Lookup":         lookupErr,
+	}
 }

@@ -75,16 +75,14 @@ func requireTakeover(t *testing.T, first, second process) {
 	db.requireUnchanged(t, keys)
 }
 
-// Deliveries work when the current code is deployed before its migrations have run. Each workload starts a new
-// process, so each entry point has to handle the outdated schema on its first call, for replays and for new events.
+// Deliveries work when the current code is deployed before its migrations have run, if the table has expiry times. Each workload
+// starts a new process, so each entry point meets the outdated schema on its first call, for replays and for new events.
 func TestStoredKeysBeforeMigrating(t *testing.T) {
 	eachFormat(t, func(t *testing.T, release, current process) {
 		release.run("migrate")
 		oldEvents := release.fill("old")
 
-		if release.supports("expiry") { // Older tables lack a column, so the checks fail although deliveries work.
-			current.run("check")
-		}
+		current.run("check")
 		current.requireReplayed(oldEvents)
 		newEvents := current.fill("new")
 		current.fail("evt_before")
@@ -100,6 +98,30 @@ func TestStoredKeysBeforeMigrating(t *testing.T) {
 		current.db.requireUnchanged(t, keys)
 		current.fail("evt_after")
 		requireListed(t, head, current.db, "evt_after")
+	}, "expiry")
+}
+
+// An older table rejects each delivery, with the command that migrates it.
+func TestStoredKeysWithoutExpiryNeedTheirMigration(t *testing.T) {
+	eachFormat(t, func(t *testing.T, release, current process) {
+		if release.supports("expiry") {
+			t.Skip("the release's table has expiry times")
+		}
+		release.run("migrate")
+		stored := release.fill("old")
+		effects := current.db.count(t, "effects")
+
+		for _, workload := range []string{"do", "batch"} {
+			printed, err := output(current.command("deliver", workload, "new"))
+			if err == nil || !strings.Contains(printed+err.Error(), "idempotency migrate up") {
+				t.Errorf("%s returned %q and %v, want an error with the command", workload, printed, err)
+			}
+		}
+		current.requireEffects(effects)
+
+		current.run("migrate")
+		current.requireReplayed(stored)
+		current.fill("new")
 	})
 }
 
