@@ -3,18 +3,15 @@ package operations
 import (
 	"crypto/rand"
 	"database/sql"
-	"log/slog"
 	"strings"
 	"testing"
 
-	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 )
 
-// A service that migrates at startup can be upgraded before another role has created the optional failures table.
-func TestUpSucceedsIfItMayNotCreateTheFailuresTable(t *testing.T) {
+func TestUpFailsIfItMayNotCreateTheFailuresTable(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).DSN(t)
@@ -32,20 +29,13 @@ func TestUpSucceedsIfItMayNotCreateTheFailuresTable(t *testing.T) {
 			fixture.RequireNoError(t, err)
 			t.Cleanup(func() { _ = service.Close() })
 
-			var logged strings.Builder
-			withLogger := migrations.WithLogger(slog.New(slog.NewTextHandler(&logged, nil)))
-			fixture.RequireNoError(t, migrations.Up(t.Context(), service, withLogger))
-			if !strings.Contains(logged.String(), "migration 2 failed and was not applied") {
-				t.Errorf("got log %q, want a warning about migration 2", logged.String())
-			}
+			err = migrations.Up(t.Context(), service)
+			fixture.AssertMentions(t, err, "migration 2 failed and was not applied")
+			fixture.AssertMentions(t, err, "run migrations as a role")
 			warnings, err := migrations.Warnings(t.Context(), service)
 			if err != nil || len(warnings) != 1 || !strings.Contains(warnings[0], "idempotency_keys_failures is missing") {
 				t.Errorf("got %q, %v; want a warning about the failures table", warnings, err)
 			}
-
-			fixture.MustExec(t, admin, "ALTER TABLE idempotency_keys DROP PRIMARY KEY")
-			fixture.RequireError(t, migrations.Up(t.Context(), service, withLogger), idempotency.ErrSchema)
-			fixture.MustExec(t, admin, "ALTER TABLE idempotency_keys ADD PRIMARY KEY (source, event_id)")
 
 			fixture.RequireNoError(t, migrations.Up(t.Context(), owner))
 			fixture.MustExec(t, admin, "SELECT * FROM idempotency_keys_failures")
