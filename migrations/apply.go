@@ -32,8 +32,8 @@ func (t *target) applyRequired(ctx context.Context, db *sql.DB, o options) error
 		if m.isOptional() {
 			continue
 		}
-		if err := t.runIfPending(ctx, db, o, m, t.apply); err != nil {
-			return err
+		if err := t.runIfPending(ctx, db, o, m); err != nil {
+			return t.withTimeoutHint(err)
 		}
 	}
 	return t.protect(ctx, db)
@@ -51,9 +51,8 @@ func (t *target) protect(ctx context.Context, db *sql.DB) error {
 	return nil
 }
 
-// applyOptional applies the optional migrations. If one has to be left to a later run, it logs the consequence and the
-// cause, and returns nil.
-func (t *target) applyOptional(ctx context.Context, db *sql.DB, o options) error {
+// applyOptional applies the optional migrations. If one has to be left to a later run, it logs the consequence and the cause.
+func (t *target) applyOptional(ctx context.Context, db *sql.DB, o options) {
 	for _, m := range t.migrations() {
 		if !m.isOptional() {
 			continue
@@ -62,26 +61,17 @@ func (t *target) applyOptional(ctx context.Context, db *sql.DB, o options) error
 		if err == nil {
 			continue
 		}
-		isLeased := errors.Is(err, errGroupLeased)
-		timedOut := errors.Is(err, context.DeadlineExceeded) || t.backend.isTimeout(err)
-		if timedOut && !isLeased {
-			err = fmt.Errorf("%w; retry while no backup or long transaction is running", err)
-		}
+		err = t.withTimeoutHint(err)
 		switch {
 		case errors.Is(err, errOtherBuilder):
 			o.inform(ctx, errOtherBuilder.Error()+", so this run skips them; let it finish before you repair an index")
 		case m.version == privilegesVersion:
 			o.warn(ctx, "the tables are protected, but that is not recorded until you migrate again: "+err.Error())
-		case m.concurrent:
-			o.warn(ctx, "deliveries work, but an index may be missing until you migrate again: "+err.Error())
-		case timedOut, isLeased, errors.Is(err, errPartlyApplied), t.backend.isPermissionDenied(err):
-			o.warn(ctx, "the inbox works, but may reject messages with ordering keys until you migrate again: "+err.Error())
 		default:
-			return err
+			o.warn(ctx, "deliveries work, but an index may be missing until you migrate again: "+err.Error())
 		}
-		break // The next migration depends on this one.
+		return // The next migration depends on this one.
 	}
-	return nil
 }
 
 // attempt runs an optional migration. It gives up before ctx expires, because the caller may need ctx to finish starting.
@@ -98,28 +88,28 @@ func (t *target) attempt(ctx context.Context, db *sql.DB, o options, m migration
 			return fmt.Errorf("%s did not finish: %w", step, t.withPrivilegeHint(err))
 		}
 	}
-	return store.WithContextError(ctx, t.runIfPending(ctx, db, o, m, t.backend.applyWithTimeout))
+	return store.WithContextError(ctx, t.runIfPending(ctx, db, o, m))
 }
 
-// applyFunc applies and records a migration.
-type applyFunc func(context.Context, *sql.DB, migration) error
-
 // runIfPending applies a migration and reports it. If the migration is recorded, it only reads.
-func (t *target) runIfPending(ctx context.Context, db *sql.DB, o options, m migration, apply applyFunc) error {
+func (t *target) runIfPending(ctx context.Context, db *sql.DB, o options, m migration) error {
 	recorded, err := t.isRecorded(ctx, db, m.version)
 	if recorded || err != nil {
 		return err
 	}
 	start := time.Now()
-	if err := o.logIfSlow(ctx, fmt.Sprint("migration ", m.version), func() error { return apply(ctx, db, m) }); err != nil {
-		return &migrationError{version: m.version, cause: t.withPrivilegeHint(err)}
+	if err := o.logIfSlow(ctx, fmt.Sprint("migration ", m.version), func() error { return t.apply(ctx, db, m) }); err != nil {
+		return fmt.Errorf("migration %d failed and was not applied: %w", m.version, t.withPrivilegeHint(err))
 	}
 	o.notify(m, time.Since(start))
 	return nil
 }
 
-// apply is the applyFunc that waits for as long as ctx and the session's settings allow.
+// apply applies and records a migration. Most wait for as long as ctx and the session's settings allow.
 func (t *target) apply(ctx context.Context, db *sql.DB, m migration) error {
+	if m.isOptional() || m.version == orderingVersion {
+		return t.backend.applyWithTimeout(ctx, db, m)
+	}
 	tx, err := db.BeginTx(ctx, nil)
 	if err != nil {
 		return err
@@ -133,7 +123,7 @@ func (t *target) commitMigration(ctx context.Context, tx *sql.Tx, m migration) e
 	if err := t.backend.execScript(ctx, tx, t.backend.lockSQL()); err != nil {
 		return err
 	}
-	if !m.isOnlyRecorded() {
+	if !m.isOptional() {
 		if err := t.runUnlessResultExists(ctx, tx, m); err != nil {
 			return err
 		}
@@ -155,7 +145,7 @@ func (t *target) runUnlessResultExists(ctx context.Context, tx *sql.Tx, m migrat
 	if err := t.backend.execScript(ctx, tx, m.up); err != nil {
 		return err
 	}
-	if !m.isOptional() {
+	if m.version != orderingVersion {
 		return nil // Up checks the tables next.
 	}
 

@@ -54,8 +54,8 @@ type backend interface { //nolint:interfacebloat // It lists everything that a d
 	// execScript runs the statements of a script.
 	execScript(ctx context.Context, q store.Querier, script string) error
 
-	// applyWithTimeout is the applyFunc for an optional migration. It gives up on a table that stays in use, even if ctx
-	// has no deadline. After a failure the application starts, so its connection must be as it was, or closed.
+	// applyWithTimeout applies and records a migration. It gives up on a table that stays in use, even if ctx has no deadline.
+	// The application may continue after a failure, so its connection must be as it was, or closed.
 	applyWithTimeout(ctx context.Context, db *sql.DB, m migration) error
 
 	// resolveSchema qualifies the target's tables with their schema, if the database has a search path.

@@ -2,6 +2,7 @@ package migrations
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
@@ -12,18 +13,6 @@ type schemaError string
 
 func (e schemaError) Error() string { return string(e) }
 func (schemaError) Unwrap() error   { return store.ErrSchema }
-
-// migrationError is the failure of one migration.
-type migrationError struct {
-	version int64
-	cause   error
-}
-
-func (e *migrationError) Error() string {
-	return fmt.Sprintf("migration %d failed and was not applied: %v", e.version, e.cause)
-}
-
-func (e *migrationError) Unwrap() error { return e.cause }
 
 // wrapError prefixes a non-nil error with the name of the operation. Exported functions defer it.
 func wrapError(err *error, operation string) {
@@ -46,4 +35,12 @@ func (t *target) withPrivilegeHint(err error) error {
 	}
 	return fmt.Errorf("%w; run migrations as a role that owns the table and can create objects in its schema "+
 		"(the application's role needs only the privileges listed in docs/migrations.md#privileges)", err)
+}
+
+// withTimeoutHint adds advice to the error of a migration that has waited too long. It returns other errors unchanged.
+func (t *target) withTimeoutHint(err error) error {
+	if errors.Is(err, context.DeadlineExceeded) || t.backend.isTimeout(err) {
+		return fmt.Errorf("%w; retry while no backup or long transaction is running", err)
+	}
+	return err
 }

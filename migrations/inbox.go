@@ -76,9 +76,7 @@ func upInbox(ctx context.Context, db *sql.DB, o options) error {
 	if err := inbox.checkMigrated(ctx, db); err != nil {
 		return err
 	}
-	if err := qualified.applyOptional(ctx, db, o); err != nil {
-		return err
-	}
+	qualified.applyOptional(ctx, db, o)
 	if errors.Is(ctx.Err(), context.Canceled) { // A pipeline that is interrupted here must not pass.
 		return ctx.Err()
 	}
@@ -94,6 +92,10 @@ func (t inboxTarget) checkMigrated(ctx context.Context, db *sql.DB) error {
 	if slices.Contains(problems, store.InboxMissingProblem) {
 		return schemaError(fmt.Sprintf("the inbox's migration is recorded as applied in %[1]s, but table %[2]s is missing or "+
 			"inaccessible; if it was dropped, drop %[1]s too and rerun the migrations", t.versionTable, t.name()))
+	}
+	if slices.Contains(problems, store.InboxOutdatedProblem) {
+		return schemaError(fmt.Sprintf("table %s lacks a column for ordering keys, although its migration is recorded: "+
+			`add it as in "idempotency migrate sql --inbox"`, t.name()))
 	}
 	return t.problemsError(slices.DeleteFunc(problems, isTriggerProblem))
 }

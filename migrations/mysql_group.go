@@ -3,7 +3,6 @@ package migrations
 import (
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
 	"time"
 
@@ -25,9 +24,6 @@ const (
 
 	leaseReleaseTimeout = time.Second
 )
-
-// errGroupLeased postpones a migration.
-var errGroupLeased = errors.New("another run is migrating the replication group")
 
 // leaseGroup returns when no other member can be applying m. It does not wait on any other kind of server.
 func (b mysqlBackend) leaseGroup(ctx context.Context, conn *sql.Conn, m migration) (release func(), err error) {
@@ -88,6 +84,6 @@ func (b mysqlBackend) releaseLeaseSQL() string {
 }
 
 func (b mysqlBackend) leasedError() error {
-	return fmt.Errorf("%w, or was interrupted less than %d minutes ago; if no member is running ALTER TABLE, end its lease with: %s",
-		errGroupLeased, leaseMinutes, b.releaseLeaseSQL())
+	return fmt.Errorf("another run is migrating the replication group, or was interrupted less than %d minutes ago; "+
+		"if no member is running ALTER TABLE, end its lease with: %s", leaseMinutes, b.releaseLeaseSQL())
 }

@@ -77,7 +77,7 @@ func (b *postgresBackend) protectionSQL() string {
 func (b *postgresBackend) applyIfPendingSQL(m migration) string {
 	const format = "DO $version$ BEGIN IF %s THEN\n%sEND IF; END $version$;\n"
 	resultExists := b.resultCondition(m.version)
-	if m.isOnlyRecorded() {
+	if m.isOptional() {
 		return fmt.Sprintf(format, resultExists, b.recordVersionSQL(m.version))
 	}
 	if next := m.version + 1; b.isConcurrent(next) { // In a script, only m can give a small table those indexes.

@@ -30,11 +30,9 @@ type migration struct {
 	concurrent bool
 }
 
-// isOptional reports whether Up can leave the migration to a later run. No required migration may depend on it.
-func (m migration) isOptional() bool { return m.isOnlyRecorded() || m.version == orderingVersion }
-
-// isOnlyRecorded reports whether Up and the script do the migration's work in another step.
-func (m migration) isOnlyRecorded() bool { return m.concurrent || m.version == privilegesVersion }
+// isOptional reports whether Up can leave the migration to a later run. No required migration may depend on it. Up and the script
+// do its work in another step, and then only record it.
+func (m migration) isOptional() bool { return m.concurrent || m.version == privilegesVersion }
 
 // title returns the file's name without its version.
 func (m migration) title() string {

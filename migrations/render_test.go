@@ -34,11 +34,11 @@ func TestSQLiteScriptRunsALaterInboxMigration(t *testing.T) {
 	inbox := keys.inbox()
 	inbox.files = fstest.MapFS{
 		"01001_create.sql":   {Data: []byte(upAnnotation + "SELECT 1001;\n")},
-		"01002_ordering.sql": {Data: []byte(upAnnotation + "SELECT 1002;\n")},
+		"01002_ordering.sql": {Data: []byte(upAnnotation + "\nALTER TABLE a;\n")},
 		"01004_next.sql":     {Data: []byte(upAnnotation + "SELECT 1004;\n")},
 	}
 	script := inbox.script()
-	for _, line := range []string{"SELECT 1001;", "-- SELECT 1002;", "SELECT 1004;"} {
+	for _, line := range []string{"SELECT 1001;", "-- ALTER TABLE a;", "SELECT 1004;"} {
 		if !strings.Contains(script, "\n"+line+"\n") {
 			t.Errorf("want the line %q in\n%s", line, script)
 		}

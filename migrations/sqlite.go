@@ -70,21 +70,24 @@ func (b sqliteBackend) applyWithTimeout(ctx context.Context, db *sql.DB, m migra
 	return b.applyOnConn(ctx, conn, m, "ROLLBACK") // Some drivers leave the transaction open if a reader blocks its commit.
 }
 
-// applyIfPendingSQL has the migration for ordering keys as a comment, because the script must be safe to rerun.
+// applyIfPendingSQL keeps the script safe to rerun, although SQLite cannot add a column conditionally. A new inbox table has the
+// ordering columns from the start, and the statements that add them to an existing one are comments.
 func (b sqliteBackend) applyIfPendingSQL(m migration) string {
-	statements := b.baseBackend.applyIfPendingSQL(m)
-	if m.version != orderingVersion {
-		return statements
+	const (
+		primaryKey = "  PRIMARY KEY ("
+		columns    = "  ordering_key TEXT,\n  ordering_position INTEGER,\n  held_until DATETIME,\n"
+		alter      = "ALTER TABLE "
+		advice     = "\n-- If the indexes below fail with \"no such column\", run these statements once without the leading dashes, and\n" +
+			"-- then repeat the script. Alternatively, run \"idempotency migrate up --inbox\".\n"
+	)
+	switch m.version {
+	case inboxVersion:
+		m.up = strings.Replace(m.up, primaryKey, columns+primaryKey, 1)
+	case orderingVersion:
+		_, statements, _ := strings.Cut(m.up, "\n"+alter)
+		m.up = advice + strings.ReplaceAll(alter+statements, alter, "-- "+alter)
 	}
-	var text strings.Builder
-	text.WriteString("\n-- Ordering keys need the following statements, which SQLite cannot run twice. To use ordering keys, run them once\n" +
-		"-- without the leading dashes, or run \"idempotency migrate up --inbox\".\n--\n")
-	for line := range strings.Lines(statements) {
-		if isStatement := strings.TrimSpace(line) != "" && !strings.HasPrefix(line, "--"); isStatement {
-			text.WriteString("-- " + line)
-		}
-	}
-	return text.String()
+	return b.baseBackend.applyIfPendingSQL(m)
 }
 
 func (sqliteBackend) dialectGuard() string {

@@ -135,21 +135,14 @@ func TestInvalidOrderingKeyIsRejected(t *testing.T) {
 	})
 }
 
-func TestOrderingKeySelectsNothingWithoutItsMigration(t *testing.T) {
+func TestPagesAskForTheMigrationForOrderingKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		db := testsql.Open(t, testdb.Of(t).FirstInboxDSN(t))
-		in, err := inbox.New(db, inbox.Config{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := in.Add(db, inbox.Message{Source: "shopify", ID: "paid"}); err != nil {
-			t.Fatal(err)
-		}
-		h := tickets.NewHandler(db, allEnabled)
-		wantStatus(t, h, "/?id=paid", http.StatusOK, "Pending.")
-		wantStatus(t, h, "/?ordering_key=paid", http.StatusOK, "No unprocessed messages")
-		wantStatus(t, h, "/?confirm=cancel&pending&ordering_key=paid", http.StatusOK, "Nothing to cancel")
+		const advice = "idempotency migrate up --inbox"
+		h := tickets.NewHandler(testsql.Open(t, testdb.Of(t).FirstInboxDSN(t)), allEnabled)
+		wantStatus(t, h, "/?id=paid", http.StatusOK, advice)
+		wantStatus(t, h, "/?ordering_key=paid", http.StatusInternalServerError, advice)
+		wantStatus(t, h, "/?confirm=cancel&pending&ordering_key=paid", http.StatusInternalServerError, advice)
 		wantStatus(t, tickets.Handler(open(t)), "/?ordering_key=paid", http.StatusNotFound, "no inbox table")
 	})
 }

@@ -53,11 +53,8 @@ func TestMigrateReportsThatOrderingKeysAreMissing(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		dsn := testdb.Of(t).FirstInboxDSN(t)
-		const note = "Ordering keys are unavailable"
 		runSteps(t, dsn, []step{
-			{"", "migrate validate --inbox --strict", 0, "is valid.\n" + note},
-			{"", "migrate validate --inbox --json", 0, `"warnings": []|` + note},
-			{"", "migrate validate --inbox", 0, "\n  idempotency migrate sql --inbox --dialect " + testdb.Of(t).Name + "\n"},
+			{"", "migrate validate --inbox", 2, "lacks the migration for ordering keys|idempotency migrate up --inbox"},
 			{"", "migrate up --strict", 0, "is up to date"},
 		})
 
@@ -72,11 +69,8 @@ func TestMigrateReportsThatOrderingKeysAreMissing(t *testing.T) {
 			dsn+"&statement_timeout=2s",
 			strings.Replace(dsn, "root", user, 1),
 			strings.Replace(dsn, "busy_timeout(20000)", "busy_timeout(100)", 1))
-		cause := "migration 1002 failed|still pending|" + perDatabase(t, "statement timeout", "ALTER command denied", "database is locked")
-		runSteps(t, restricted, []step{
-			{"", "migrate up --inbox", 0, cause},
-			{"", "migrate up --inbox --strict", 2, cause + "|the schema is incomplete"},
-		})
+		cause := "migration 1002 failed|" + perDatabase(t, "statement timeout", "ALTER command denied", "database is locked")
+		runSteps(t, restricted, []step{{"", "migrate up --inbox", 1, cause}})
 		writer.Rollback()
 
 		runSteps(t, dsn, []step{{"", "migrate up --inbox --strict", 0, "idempotency_keys_inbox is up to date"}})
@@ -85,7 +79,7 @@ func TestMigrateReportsThatOrderingKeysAreMissing(t *testing.T) {
 			t.Errorf("got status %d and %q, want 0 and no note", status, &notes)
 		}
 		runSteps(t, dsn, []step{
-			{"ALTER TABLE idempotency_keys_inbox DROP COLUMN held_until", "migrate up --inbox --strict", 2, "a column for ordering keys is missing"},
+			{"ALTER TABLE idempotency_keys_inbox DROP COLUMN held_until", "migrate up --inbox", 2, "lacks a column for ordering keys"},
 		})
 	})
 }

@@ -24,15 +24,14 @@ func (m *migrator) newUp() *cobra.Command {
 		Long: `Apply pending migrations and validate the schema. It is safe to run this on
 every deploy, and from several processes concurrently.
 
-If the tables are usable, an index or the inbox's columns for ordering keys may
-be left to a later run. The cause is printed. With --strict, that is a failure,
-even if another process is building the index. On PostgreSQL, an index build
-waits for a running backup, unless the DSN sets lock_timeout.
+On PostgreSQL, an index may be left to a later run. The cause is printed. With
+--strict, that is a failure, even if another process is building the index. An
+index build waits for a running backup, unless the DSN sets lock_timeout.
 
 Exit codes:
   0  the schema is usable
   1  a migration failed
-  2  a table is unsafe;
+  2  a table is unsafe, or lacks a column;
      with --strict, a migration is pending, or "validate --strict" would fail`,
 		Example: `  idempotency migrate up --dsn postgres://user@localhost:5432/shop
 
@@ -92,7 +91,6 @@ func (m *migrator) printOutcome(command *cobra.Command, pool *sql.DB) (complete 
 		return false, err
 	}
 	pending := slices.DeleteFunc(statuses, migrations.MigrationStatus.Applied)
-	complete = len(pending) == 0
 
 	out := command.OutOrStdout()
 	if slices.ContainsFunc(pending, func(s migrations.MigrationStatus) bool { return s.Version < firstInboxVersion }) {
@@ -100,29 +98,19 @@ func (m *migrator) printOutcome(command *cobra.Command, pool *sql.DB) (complete 
 	} else {
 		fmt.Fprintf(out, "%s is up to date.\n", m.table)
 	}
+	if slices.ContainsFunc(pending, func(s migrations.MigrationStatus) bool { return s.Version >= firstInboxVersion }) {
+		fmt.Fprintf(out, "%s is usable, but the latest migration is still pending.\n", m.table.Inbox())
+	} else if m.inbox {
+		fmt.Fprintf(out, "%s is up to date.\n", m.table.Inbox())
+	}
 
 	// Up does not repeat a recorded migration, so it does not restore everything that was dropped since.
-	if m.inbox {
-		hasOrdering, err := m.triage.HasOrderingColumns(command.Context())
-		switch {
-		case err != nil:
-			return false, err
-		case slices.ContainsFunc(pending, func(s migrations.MigrationStatus) bool { return s.Version >= firstInboxVersion }):
-			fmt.Fprintf(out, "%s is usable, but a migration for ordering keys is still pending.\n", m.table.Inbox())
-		case !hasOrdering:
-			complete = false
-			printNotes(command, "warning: a column for ordering keys is missing, although its migration is recorded: "+
-				`add it as in "idempotency migrate sql --inbox"`)
-		default:
-			fmt.Fprintf(out, "%s is up to date.\n", m.table.Inbox())
-		}
-	}
 	warnings, err := migrations.Warnings(command.Context(), pool, m.tableOptions()...)
 	if err != nil {
 		return false, err
 	}
 	printWarnings(command, warnings)
-	return complete && len(warnings) == 0, nil
+	return len(pending) == 0 && len(warnings) == 0, nil
 }
 
 // migrationLog is a slog.Handler that prints the messages of migrations.Up as they occur. They have no attributes.

@@ -63,26 +63,22 @@ func TestOperatorsSeeWhatHoldsAKey(t *testing.T) {
 	})
 }
 
-func TestCommandsWorkWithoutTheMigrationForOrderingKeys(t *testing.T) {
+func TestCommandsAskForTheMigrationForOrderingKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		const addDeadLetter = `INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, running, attempts, pauses, received_at,
 			failed_at, last_error, header, body)
 			VALUES ('evt_1', 'shop', 'h', false, 0, 0, '2026-01-01 00:00:00.000000', '2026-01-01 00:00:00.000000', '', '', '')`
 		dsn := testdb.Of(t).FirstInboxDSN(t)
-		before := captureStreams(t, dsn, "doctor")
-		if migrated := captureStreams(t, testdb.Of(t).InboxDSN(t), "doctor"); before.status != migrated.status || strings.Contains(before.stdout, "inbox-") {
-			t.Errorf("got %+v from doctor, want the findings of a migrated table: %+v", before, migrated)
-		}
+		const advice = "idempotency migrate up --inbox"
 		runSteps(t, dsn, []step{
-			{"", "migrate validate --inbox --strict", 0, "is valid"},
-			{addDeadLetter, "show shop evt_1 --json", 0, `"dead_letter"|"ordering_key": null`},
-			{"", "list --pending", 0, "No pending messages"},
-			{"", "list --ordering-key 1234", 0, "No unprocessed messages"},
-			{"", "show 1234", 1, "was not found"},
-			{"", "retry --ordering-key 1234 --yes", 1, "there are no dead letters"},
-			{"", "cancel --ordering-key 1234 --yes", 1, "there are no pending messages"},
-			{"", "discard --ordering-key 1234 --yes", 1, "there are no dead letters"},
+			{addDeadLetter, "doctor", 2, "inbox-schema|" + advice},
+			{"", "show shop evt_1", 1, advice},
+			{"", "list --pending", 2, advice},
+			{"", "list --ordering-key 1234", 2, advice},
+			{"", "retry --all --yes", 2, advice},
+			{"", "cancel --ordering-key 1234 --yes", 2, advice},
+			{"", "discard --all --yes", 1, advice},
 			{"", "migrate up --inbox", 0, "01002_add_inbox_ordering_keys.sql|idempotency_keys_inbox is up to date"},
 			{"", "list --dead", 0, "evt_1"},
 		})

@@ -103,7 +103,6 @@ type Scope struct {
 	Since time.Time
 	Until time.Time
 
-	// OrderingKey requires the migration for ordering keys.
 	OrderingKey string
 
 	// Failed selects the messages that have a time of failure, which the index of pending messages contains.

@@ -61,18 +61,19 @@ var (
 	InboxIdentity    = []string{"event_id", "source", "body_hash", "run_at"}
 )
 
-// inboxColumns are the columns that the inbox's statements use.
+// inboxColumns are the columns that the inbox's statements use, in the order of their migrations.
 var inboxColumns = slices.Concat(InboxIdentity,
-	[]string{"running", "attempts", "pauses", "received_at", "safe_until", "failed_at", "last_error", "header", "body"})
+	[]string{"running", "attempts", "pauses", "received_at", "safe_until", "failed_at", "last_error", "header", "body"}, OrderingColumns)
 
 // IndexProblem begins a message that ends with a statement.
 const IndexProblem = "an index is missing or invalid: run "
 
 // The problems of the inbox that several databases have, or that migrations.Up treats specially.
 const (
-	InboxMissingProblem = "it does not exist, or this role cannot access it: " + InboxMigrateHint
-	InboxKeyProblem     = "it must have the primary key (event_id, source, body_hash), compared byte for byte, and no other unique index"
-	InboxTriggerProblem = "a BEFORE INSERT trigger can drop or alter a message: use an AFTER trigger or a column default instead"
+	InboxMissingProblem  = "it does not exist, or this role cannot access it: " + InboxMigrateHint
+	InboxOutdatedProblem = "it lacks the migration for ordering keys: " + InboxMigrateHint
+	InboxKeyProblem      = "it must have the primary key (event_id, source, body_hash), compared byte for byte, and no other unique index"
+	InboxTriggerProblem  = "a BEFORE INSERT trigger can drop or alter a message: use an AFTER trigger or a column default instead"
 )
 
 // InboxProblems returns each reason that the inbox table cannot be used.
@@ -85,6 +86,8 @@ func (c Catalog) InboxProblems(read CatalogReader) ([]string, error) {
 		return read(c.InboxProblemsQuery)
 	case len(missing) == len(inboxColumns):
 		return []string{InboxMissingProblem}, nil
+	case slices.Contains(OrderingColumns, missing[0]):
+		return []string{InboxOutdatedProblem}, nil
 	}
 	var problems []string
 	for _, column := range missing {
@@ -93,22 +96,9 @@ func (c Catalog) InboxProblems(read CatalogReader) ([]string, error) {
 	return problems, nil
 }
 
-// HasOrderingColumns reports whether the inbox has the migration for ordering keys.
-func (c Catalog) HasOrderingColumns(read CatalogReader) (bool, error) {
-	missing, err := c.MissingColumns(read, c.Keys.Inbox(), OrderingColumns)
-	return len(missing) == 0, err
-}
-
-// MissingInboxIndexes is [MissingIndexes] for the inbox. It omits those for ordering keys if their columns are missing too.
+// MissingInboxIndexes is [MissingIndexes] for the inbox.
 func (c Catalog) MissingInboxIndexes(read CatalogReader) ([]string, error) {
-	hasOrdering, err := c.HasOrderingColumns(read)
-	switch {
-	case err != nil:
-		return nil, err
-	case hasOrdering:
-		return MissingIndexes(read, slices.Concat(c.InboxIndexes, c.OrderingIndexes)...)
-	}
-	return MissingIndexes(read, c.InboxIndexes...)
+	return MissingIndexes(read, slices.Concat(c.InboxIndexes, c.OrderingIndexes)...)
 }
 
 // MissingColumns returns the wanted columns that a table lacks: all of them, if it does not exist.

@@ -416,46 +416,39 @@ func TestInvalidOrderingKeyStoresNothing(t *testing.T) {
 	})
 }
 
-// newAppBeforeOrdering returns an app whose inbox has only its first migration.
-func newAppBeforeOrdering(t *testing.T, s setup) *app {
-	t.Helper()
-	return newAppOn(t, testdb.Of(t).FirstInboxDSN(t), s)
-}
-
-func TestOnlyOrderingKeysNeedTheMigration(t *testing.T) {
+func TestInboxRejectsATableWithoutOrderingColumns(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		a := newAppBeforeOrdering(t, setup{})
+		a := newAppOn(t, testdb.Of(t).FirstInboxDSN(t), setup{inbox: inbox.Config{MaxAttempts: 1}})
 		a.limitPool(1) // The connection keeps its prepared statements across the migration.
-		s := a.handleWithScript(map[string]error{"dead": errRejected, "z": errRejected})
-		a.add("plain", "dead")
-		a.runOnce()
-		requireEqual(t, "the dead letter", a.onlyDeadLetter().ID, "dead")
-		_, err := a.Discard(t.Context(), inbox.Filter{})
-		requireNoError(t, err)
+		const insert = `INSERT INTO idempotency_keys_inbox (event_id, source, body_hash, run_at, running, attempts, pauses, received_at, last_error, header, body)
+			VALUES ('stored', ?, ?, '2026-01-01 00:00:00.000000', false, 0, 0, ?, '', '', '')`
+		requireNoError(t, a.db.Exec(insert, jobs, make([]byte, 32), time.Now().UTC().Format(time.DateTime+".000000")).Error)
+		s := a.handleWithScript(nil)
 		pool, err := a.db.DB()
 		requireNoError(t, err)
-		warnings, err := migrations.Warnings(t.Context(), pool, migrations.WithInbox())
-		requireNoError(t, err)
-		requireEqual(t, "warnings", len(warnings), 0)
 
-		for _, err := range []error{
-			a.Add(a.db, orderedJob("key", "rejected")),
-			a.db.Transaction(func(tx *gorm.DB) error { return a.Add(tx, orderedJob("key", "rejected")) }),
-		} {
+		errs := []error{migrations.Validate(t.Context(), pool, migrations.WithInbox()), a.RunOnce(t.Context())}
+		for _, key := range []string{"", "key"} {
+			add := func(db *gorm.DB) error { return a.Add(db, orderedJob(key, "rejected")) }
+			errs = append(errs, add(a.db), a.db.Transaction(add))
+		}
+		_, listErr := a.DeadLetters(t.Context(), inbox.Filter{}, 1)
+		_, cancelErr := a.Cancel(t.Context(), inbox.Filter{Source: jobs})
+		for _, err := range append(errs, listErr, cancelErr) {
 			requireError(t, err, idempotency.ErrSchema)
-			requireContains(t, err.Error(), "lacks the migration for ordering keys")
 			requireContains(t, err.Error(), "migrate up --inbox")
 		}
-		a.requireEmpty()
+		for _, keyOf := range []func(webhook.Event) (string, error){nil, stripeByCustomer().OrderingKey} {
+			a.failDelivery(customerEvent, keyOf).requireLogged("migrate up --inbox", 1)
+		}
+		a.requireCounts(1, 0)
 
+		a.another(setup{}).migrate()
+		a.addOrdered("key", "added")
 		a.runOnce()
-		producer := a.another(setup{})
-		producer.migrate()
-		producer.addOrdered("key", "z", "y")
-		a.runOnce()
-		requireList(t, "the messages", &s.done, "plain")
-		requireEqual(t, "held messages", a.onlyDeadLetter().HoldsBack, 1)
+		requireList(t, "the messages", &s.done, "stored", "added")
+		a.requireEmpty()
 	})
 }
 

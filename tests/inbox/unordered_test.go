@@ -36,12 +36,11 @@ func storeOrderingKey(tx *gorm.DB, event webhook.Event) error {
 func TestEndpointFailsWithoutAUsableOrderingKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		a := newAppBeforeOrdering(t, setup{})
+		a := newApp(t, setup{})
 		for cause, keyOf := range map[string]func(webhook.Event) (string, error){
 			"Sender.OrderingKey failed":                 failingKey,
 			"Sender.OrderingKey panicked: bug":          func(webhook.Event) (string, error) { panic("bug") },
 			"ordering key contains a control character": func(webhook.Event) (string, error) { return "c\n", nil },
-			"lacks the migration for ordering keys":     func(webhook.Event) (string, error) { return "c", nil },
 		} {
 			a.failDelivery(customerEvent, keyOf).requireLogged(cause, 1)
 			a.failDelivery(customerEvent, keyOf)

@@ -4,6 +4,7 @@ package operations
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"slices"
 	"strings"
@@ -22,7 +23,7 @@ const (
 	readInbox  = "SELECT count(*) FROM idempotency_keys_inbox"
 	writeInbox = "DELETE FROM idempotency_keys_inbox WHERE false" // It locks the table, but no row.
 
-	orderingWarning = "may reject messages with ordering keys until you migrate again: migration 1002 failed"
+	orderingFailure = "migration 1002 failed"
 	indexWarning    = "an index may be missing until you migrate again"
 )
 
@@ -47,6 +48,19 @@ func (i installation) start(deadline time.Duration) string {
 	fixture.AssertNoError(i.t, migrations.Up(ctx, i.pool, migrations.WithInbox(), migrations.WithLogger(slog.New(slog.NewTextHandler(&log, nil)))))
 	fixture.AssertNoError(i.t, ctx.Err())
 	return log.String()
+}
+
+// failToStart is start for a migration that must fail. It returns the log, followed by the error.
+func (i installation) failToStart(deadline time.Duration) string {
+	i.t.Helper()
+	ctx, cancel := context.WithTimeout(i.t.Context(), deadline)
+	defer cancel()
+	var log strings.Builder
+	err := migrations.Up(ctx, i.pool, migrations.WithInbox(), migrations.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
+	if err == nil {
+		i.t.Error("Up has succeeded, want an error")
+	}
+	return fmt.Sprint(&log, err)
 }
 
 func (i installation) assertPending(want ...int64) {
@@ -160,7 +174,7 @@ func TestEveryReplicaGetsOrderingKeysOnABusyInbox(t *testing.T) {
 	})
 }
 
-func TestServiceWithADeadlineStartsDuringABackup(t *testing.T) {
+func TestServiceWithADeadlineFailsToMigrateDuringABackup(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		i := installationBeforeOrdering(t)
@@ -172,7 +186,7 @@ func TestServiceWithADeadlineStartsDuringABackup(t *testing.T) {
 		before := fixture.QueryValue[string](t, i.db, lockWait)
 		endBackup := i.hold(fixture.PerDatabase[string]{Postgres: readInbox, MySQL: readInbox, SQLite: writeInbox}.Of(t))
 
-		assertLogHas(t, i.start(10*time.Second), orderingWarning, "no backup")
+		assertLogHas(t, i.failToStart(3*time.Second), orderingFailure, "no backup")
 		i.assertOrderingPending()
 		if after := fixture.QueryValue[string](t, i.db, lockWait); after != before {
 			t.Errorf("the connection waits %s for a lock, want %s", after, before)
@@ -183,12 +197,12 @@ func TestServiceWithADeadlineStartsDuringABackup(t *testing.T) {
 	})
 }
 
-func TestServiceWithAStatementTimeoutStartsDuringABackup(t *testing.T) {
+func TestServiceWithAStatementTimeoutFailsToMigrateDuringABackup(t *testing.T) {
 	t.Parallel()
 	i := installationBeforeOrdering(t)
 	i.hold(readInbox)
 	service := openInstallation(t, fixture.WithParameter(i.dsn, "statement_timeout", "3s"))
-	assertLogHas(t, service.start(time.Minute), orderingWarning, "statement timeout")
+	assertLogHas(t, service.failToStart(time.Minute), orderingFailure, "statement timeout")
 }
 
 // Without WAL, a reader blocks only the commit. The application's later writes must not join that transaction.
@@ -199,7 +213,7 @@ func TestBlockedCommitLeavesNoTransactionOpen(t *testing.T) {
 		i := openInstallation(t, settings.Replace(testdb.Of(t).FirstInboxDSN(t)))
 		i.pool.SetMaxOpenConns(1)
 		endBackup := i.hold(readInbox)
-		assertLogHas(t, i.start(time.Minute), orderingWarning, "database is locked")
+		assertLogHas(t, i.failToStart(time.Minute), orderingFailure, "database is locked")
 		endBackup()
 		fixture.MustExec(t, i.db, insertInboxRow)
 		openInstallation(t, i.dsn).assertCount("idempotency_keys_inbox", 1)
@@ -215,11 +229,11 @@ func TestReplicasWaitForABackupTogether(t *testing.T) {
 		logs := make([]string, 3)
 		var replicas sync.WaitGroup
 		for n := range logs {
-			replicas.Go(func() { logs[n] = i.start(time.Hour) })
+			replicas.Go(func() { logs[n] = i.failToStart(time.Hour) })
 		}
 		replicas.Wait()
 		for _, log := range logs {
-			assertLogHas(t, log, "migration 1002 is still in progress", orderingWarning)
+			assertLogHas(t, log, "migration 1002 is still in progress", orderingFailure)
 		}
 		if turns := strings.Count(strings.Join(logs, ""), "SQLSTATE 55P03"); turns > 1 {
 			t.Errorf("%d replicas took a whole turn under PostgreSQL's migration lock, want at most one", turns)
@@ -239,7 +253,7 @@ func TestSingleRunOutlastsAVacuum(t *testing.T) {
 	pipeline.Go(func() { i.start(time.Hour) })
 	const waiters = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'relation'"
 	fixture.Eventually(t, "the pipeline waits", func() bool { return fixture.QueryValue[int](t, i.db, waiters) > 0 })
-	assertLogHas(t, i.start(time.Minute), orderingWarning, "behind another process")
+	assertLogHas(t, i.failToStart(time.Minute), orderingFailure, "behind another process")
 	endVacuum()
 	pipeline.Wait()
 	i.assertOrdering(0)
@@ -295,7 +309,7 @@ func TestUpCompletesAPartlyAppliedMigration(t *testing.T) {
 		i.exec(add + "ordering_key " + fixture.PerDatabase[string]{Postgres: "TEXT", MySQL: "VARBINARY(255)", SQLite: "TEXT"}.Of(t))
 		i.exec(add + "ordering_position BIGINT")
 		if testdb.Of(t).Has(testdb.MySQL) { // Its file adds all columns or none.
-			assertLogHas(t, i.start(time.Minute), orderingWarning, "only some of its columns")
+			assertLogHas(t, i.failToStart(time.Minute), orderingFailure, "only some of its columns")
 			i.assertOrderingPending()
 			i.exec(add + "held_until DATETIME(6), DROP KEY ordering, DROP KEY running")
 		}
@@ -315,7 +329,7 @@ func TestFailedMigrationKeepsTheConnectionsLockWait(t *testing.T) {
 		const want = 77
 		fixture.MustExec(t, i.db, "SET lock_wait_timeout = ?", want)
 
-		assertLogHas(t, i.start(time.Minute), orderingWarning, "only some of its columns")
+		assertLogHas(t, i.failToStart(time.Minute), orderingFailure, "only some of its columns")
 		if got := fixture.QueryValue[int](t, i.db, "SELECT @@lock_wait_timeout"); got != want {
 			t.Errorf("the connection waits %d seconds for a lock, want %d", got, want)
 		}
@@ -334,11 +348,4 @@ func TestRequiredMigrationFailsAtTheDeadline(t *testing.T) {
 	endBackup()
 	i.start(time.Minute)
 	i.assertPending()
-}
-
-func TestUnexpectedFailureOfTheOrderingMigrationIsAnError(t *testing.T) {
-	t.Parallel()
-	i := installationBeforeOrdering(t)
-	readOnly := openInstallation(t, fixture.WithParameter(i.dsn, "default_transaction_read_only", "on"))
-	fixture.AssertMentions(t, readOnly.library().up(), "migration 1002 failed")
 }

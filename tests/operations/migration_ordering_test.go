@@ -1,7 +1,6 @@
 package operations
 
 import (
-	"log/slog"
 	"strings"
 	"testing"
 
@@ -28,13 +27,13 @@ func TestEachToolAddsOrderingKeys(t *testing.T) {
 		for name, newTool := range migrationTools {
 			i := installationBeforeOrdering(t)
 			i.exec(insertInboxRow)
-			fixture.RequireNoError(t, newTool(i).up())
-			if name == "SQL" && testdb.Of(t).Has(testdb.SQLite) {
+			if name == "SQL" && testdb.Of(t).Has(testdb.SQLite) { // The script cannot add a column to an existing table.
+				fixture.AssertMentions(t, newTool(i).up(), "no such column")
 				script, err := migrations.SQL(migrations.WithInbox(), migrations.WithDialect("sqlite"))
 				fixture.RequireNoError(t, err)
-				_, commented, _ := strings.Cut(script, "\n--\n")
-				i.exec(strings.ReplaceAll(commented, "-- ", ""))
+				i.exec(strings.ReplaceAll(script, "\n-- ALTER", "\nALTER"))
 			}
+			fixture.RequireNoError(t, newTool(i).up())
 			i.assertOrdering(1)
 			fixture.RequireNoError(t, i.library().up())
 			i.assertOrdering(1)
@@ -95,18 +94,14 @@ func TestOrderingIndexesOfALargeInboxAreBuiltConcurrently(t *testing.T) {
 	}
 }
 
-func TestUpSucceedsForARoleThatMayNotAddOrderingKeys(t *testing.T) {
+func TestUpFailsForARoleThatMayNotAddOrderingKeys(t *testing.T) {
 	t.Parallel()
 	owner := installationBeforeOrdering(t)
 	role := fixture.NewRole(t, owner.db)
 	owner.exec("GRANT SELECT ON idempotency_goose_version, idempotency_goose_version_inbox TO " + role)
 	pool, err := fixture.OpenAsRole(t, role, fixture.DBOptions{DSN: owner.dsn}).DB()
 	fixture.RequireNoError(t, err)
-	var log strings.Builder
-	fixture.RequireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox(), migrations.WithLogger(slog.New(slog.NewTextHandler(&log, nil)))))
-	if !strings.Contains(log.String(), "may reject messages with ordering keys") {
-		t.Errorf("got the log %q, want a warning", &log)
-	}
+	fixture.AssertMentions(t, migrations.Up(t.Context(), pool, migrations.WithInbox()), "run migrations as a role")
 }
 
 func TestConcurrentRunsAddOrderingKeys(t *testing.T) {

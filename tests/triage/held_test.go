@@ -4,7 +4,6 @@ import (
 	"testing"
 
 	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
-	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
 // These assignments give a seeded message its state. A failing message is due after a held one.
@@ -103,17 +102,6 @@ func TestOrderingKeySelectsItsMessagesWithAndWithoutPositions(t *testing.T) {
 		a.update("1000004", asHeld)
 		a.wantCancel(a.count(ofKey("order")).Confirmed, 4, triage.Counts{})
 		a.wantDiscard(a.count(ofKey("order")).Confirmed, triage.Counts{Dead: 6})
-	})
-}
-
-func TestOrderingKeyMatchesNothingWithoutItsMigration(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		database := testdb.Of(t)
-		a := openApp(t, database.Dialector(database.FirstInboxDSN(t)))
-		a.seedDeadLetters(2)
-		a.update("1000000", asFailing)
-		a.wantNoMatch(ofKey("order"))
 	})
 }
 

@@ -186,7 +186,7 @@ func (t Triage) deadLetters(ctx context.Context, selection Selection, order stor
 		})
 	}
 	if selection.isByOrderingKey() {
-		return t.ofOrderingKey(ctx, selection, read)
+		return ofOrderingKey(selection, read)
 	}
 	return read(selection.scope())
 }

@@ -16,23 +16,18 @@ import (
 func (s Selection) isByOrderingKey() bool { return s.OrderingKey != "" && s.EventID == "" }
 
 // canStore reports whether the table could contain an ordering key. Otherwise a query for it would fail.
-func (t Triage) canStore(ctx context.Context, orderingKey string) (bool, error) {
-	if !utf8.ValidString(orderingKey) || strings.ContainsRune(orderingKey, 0) {
-		return false, nil
-	}
-	return t.HasOrderingColumns(ctx)
+func canStore(orderingKey string) bool {
+	return utf8.ValidString(orderingKey) && !strings.ContainsRune(orderingKey, 0)
 }
 
 // ofOrderingKey calls read with a scope that includes the selection's ordering key, if the table could contain that.
-func (t Triage) ofOrderingKey(ctx context.Context, selection Selection, read func(store.Scope) events) events {
+func ofOrderingKey(selection Selection, read func(store.Scope) events) events {
+	if !canStore(selection.OrderingKey) {
+		return noEvents
+	}
 	scope := selection.scope()
 	scope.OrderingKey = selection.OrderingKey
-	return lazily(func() (events, error) {
-		if mayExist, err := t.canStore(ctx, scope.OrderingKey); !mayExist || err != nil {
-			return noEvents, err
-		}
-		return read(scope), nil
-	})
+	return read(scope)
 }
 
 // candidatesFor returns the selection that List reads. If the index lacks its ordering key, the first page checks only the
@@ -42,8 +37,8 @@ func (t Triage) candidatesFor(ctx context.Context, selection Selection, before C
 	if !isNewSearch {
 		return selection, nil
 	}
-	if mayExist, err := t.canStore(ctx, selection.OrderingKey); !mayExist || err != nil {
-		return Selection{}, err
+	if !canStore(selection.OrderingKey) {
+		return Selection{}, nil
 	}
 	isIndexed, err := t.inbox.HasPositions(ctx, t.pool, selection.OrderingKey)
 	if !isIndexed {
@@ -56,8 +51,8 @@ func (t Triage) candidatesFor(ctx context.Context, selection Selection, before C
 // firstOfOrderingKey looks for mismatches only among the failing messages. It therefore omits one that was retried after its
 // event's key had been deleted, and is now held. For an unknown key, it checks only the first of them.
 func (t Triage) firstOfOrderingKey(ctx context.Context, selection Selection, limit int) (Page, error) {
-	if mayExist, err := t.canStore(ctx, selection.OrderingKey); !mayExist || err != nil {
-		return Page{}, err
+	if !canStore(selection.OrderingKey) {
+		return Page{}, nil
 	}
 	scope := selection.scope()
 	scope.OrderingKey = selection.OrderingKey
@@ -89,7 +84,7 @@ func (t Triage) pendingOfOrderingKey(ctx context.Context, selection Selection) e
 	if selection.Kinds&AllPending == 0 {
 		return noEvents
 	}
-	return t.ofOrderingKey(ctx, selection, func(scope store.Scope) events {
+	return ofOrderingKey(selection, func(scope store.Scope) events {
 		ordered := inPages(Event{}, func(last Event) ([]Event, error) {
 			return messageEvents(t.inbox.PendingInOrder(ctx, t.pool, scope, last.messageID(), last.orderingPosition, rowsPerQuery))
 		})

@@ -114,11 +114,6 @@ func (t Triage) Tables(ctx context.Context) (Tables, error) {
 	return Tables{Failures: t.failuresProblem(ctx, failuresErr), Inbox: t.inboxProblem(inboxErr)}, nil
 }
 
-// HasOrderingColumns reports whether the inbox table can store ordering keys. It reads only the system catalog.
-func (t Triage) HasOrderingColumns(ctx context.Context) (bool, error) {
-	return t.keys.Catalog().HasOrderingColumns(store.ReadCatalog(ctx, t.pool.Conn))
-}
-
 // failuresProblem explains the error of a query for failures. That reads the keys too, and fails alike whichever table is missing.
 func (t Triage) failuresProblem(ctx context.Context, cause error) error {
 	if cause == nil {

@@ -172,7 +172,7 @@ func inboxAdvice(cause error) string {
 	if lacksPolicy(cause) {
 		return policyAdvice
 	}
-	return "Grant the database user SELECT on it, and check that its migrations are applied."
+	return "Grant the database user SELECT on it, and apply its migrations, as with idempotency migrate up --inbox."
 }
 
 func lacksPolicy(err error) bool { return errors.As(err, new(*store.HiddenRowsError)) }

@@ -65,14 +65,15 @@ const erNullValue errorNumber = 1048
 // upsertMessage assigns run_at last, because each assignment sees the results of those before it. It keeps the position of
 // a dead letter, which a snapshot may have hidden from NextPositionQuery.
 func upsertMessage(table string, message store.NewMessage, attempts string) string {
-	var orderValues, setOrder string
+	orderValues := ", NULL, NULL"
+	var setOrder string
 	if message.OrderingKey != "" {
 		orderValues = ", ?, ?"
 		setOrder = `
   ordering_position = IF(run_at IS NULL AND (ordering_position IS NULL OR ordering_key <> VALUES(ordering_key)), VALUES(ordering_position), ordering_position),
   ordering_key = IF(run_at IS NULL, VALUES(ordering_key), ordering_key),`
 	}
-	return "INSERT INTO " + table + sqlbase.MessageColumns(message) + `
+	return "INSERT INTO " + table + store.MessageColumns + `
 VALUES (?, ?, ?, ` + now + `, FALSE, ` + attempts + `, 0, ` + now + `, ` + expiry + `, '', ?, ?` + orderValues + `)
 ON DUPLICATE KEY UPDATE attempts = IF(run_at IS NULL, 0, attempts), pauses = IF(run_at IS NULL, 0, pauses),
   safe_until = IF(run_at IS NULL, VALUES(safe_until), safe_until), header = IF(run_at IS NULL, VALUES(header), header),
@@ -110,13 +111,13 @@ func (i inbox) Add(ctx context.Context, e store.Executor, message store.NewMessa
 		return err
 	}
 	if pool, isPool := e.Conn.(*sql.DB); isPool {
-		return i.WrapAddError(message, i.addOnPool(ctx, e, pool, message))
+		return i.WrapError("add the message", i.addOnPool(ctx, e, pool, message))
 	}
 	err := i.RunInTx(ctx, e.Conn, store.ReadWrite, func(tx gorm.ConnPool) error {
 		e.Conn = tx
 		return i.addInTx(ctx, e, message)
 	})
-	return i.WrapAddError(message, err)
+	return i.WrapError("add the message", err)
 }
 
 func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, message store.NewMessage) error {
@@ -147,12 +148,12 @@ func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, me
 // AddJoined implements store.Inbox.
 func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.NewMessage) error {
 	if err := checkJoinedWrite(ctx, e); err != nil {
-		return i.WrapAddError(message, err)
+		return i.WrapError("add the message", err)
 	}
 	if err := i.checkPacketLimit(ctx, e, message.Payload); err != nil {
 		return err
 	}
-	return i.WrapAddError(message, i.addInTx(ctx, e, message))
+	return i.WrapError("add the message", i.addInTx(ctx, e, message))
 }
 
 func (i inbox) addInTx(ctx context.Context, e store.Executor, message store.NewMessage) error {

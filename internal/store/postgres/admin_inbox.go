@@ -293,7 +293,7 @@ const messageSummaryColumns = "event_id, source, body_hash, attempts, pauses, ru
 
 // firstRows returns a subquery for summariesQuery.
 func (i inbox) firstRows(where, orderBy string, limit int) string {
-	return `SELECT ` + messageSummaryColumns + ` FROM ` + i.name + withOrderingColumns + `
+	return `SELECT ` + messageSummaryColumns + ` FROM ` + i.name + `
   WHERE ` + where + ` ORDER BY ` + orderBy + ` LIMIT ` + strconv.Itoa(limit)
 }
 

@@ -274,7 +274,7 @@ func (i Inbox) selectSummaries(indexHint string) string {
 	return "SELECT event_id, source, body_hash, attempts, pauses, running, NOT " + i.isSafeToRun().SQL + ", last_error, " +
 		"CAST(" + i.EndOfTick + " AS CHAR), " +
 		"CAST(received_at AS CHAR), CAST(run_at AS CHAR), CAST(failed_at AS CHAR), CAST(safe_until AS CHAR), " +
-		"ordering_key, COALESCE(ordering_position, 0), " + isHeld + " FROM " + i.Name + indexHint + withOrderingColumns
+		"ordering_key, COALESCE(ordering_position, 0), " + isHeld + " FROM " + i.Name + indexHint
 }
 
 // readFunc is Inbox.read or Inbox.readBounded.

@@ -8,12 +8,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// withOrderingColumns follows the table in a query that must also work without the migration for ordering keys. If the table has
-// these columns, the join matches nothing and they keep their values. Otherwise it supplies them. A running process
-// therefore sees the first key after the migration, which it could miss if it had looked for the columns beforehand.
-// Without the LIMIT, MariaDB would use a join buffer, and sort the whole backlog.
-const withOrderingColumns = " NATURAL LEFT JOIN (SELECT NULL AS ordering_key, NULL AS ordering_position, NULL AS held_until LIMIT 0) AS absent"
-
 const isHeld = "COALESCE(run_at = held_until, FALSE)"
 
 // whereSequence takes an ordering key and a source. The last condition is that of SQLite's partial index.

@@ -53,12 +53,13 @@ func nextSourceQuery(table string) string {
 // AddMessageStatement returns the upsert of a message into a quoted table. Its arguments are those of
 // sqlbase.AddMessageArgs. Some drivers send an empty blob as NULL.
 func AddMessageStatement(table string, message store.NewMessage) string {
-	var orderValues, setOrder string
+	orderValues := ", NULL, NULL"
+	var setOrder string
 	if message.OrderingKey != "" {
 		orderValues = ", ?, " + nextPosition(table)
 		setOrder = " ordering_key = excluded.ordering_key, ordering_position = excluded.ordering_position,"
 	}
-	return "INSERT INTO " + table + sqlbase.MessageColumns(message) + `
+	return "INSERT INTO " + table + store.MessageColumns + `
 VALUES (?, ?, ?, ` + startOfMillisecond + `, FALSE, 0, 0, ` + startOfMillisecond + `,
   ` + microsecondsFromNow + `, '', COALESCE(?, X''), COALESCE(?, X'')` + orderValues + `)
 ON CONFLICT (event_id, source, body_hash) DO UPDATE
@@ -79,13 +80,13 @@ func nextPosition(table string) string {
 // Add implements store.Inbox.
 func (i inbox) Add(ctx context.Context, e store.Executor, message store.NewMessage) error {
 	_, err := i.Write(ctx, e, AddMessageStatement(i.Name, message), sqlbase.AddMessageArgs(message)...)
-	return i.WrapAddError(message, err)
+	return i.WrapError("add the message", err)
 }
 
 // AddJoined implements store.Inbox.
 func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.NewMessage) error {
 	_, err := e.Exec(ctx, AddMessageStatement(i.Name, message), sqlbase.AddMessageArgs(message)...)
-	return i.WrapAddError(message, err)
+	return i.WrapError("add the message", err)
 }
 
 // AddDeadLetter implements store.Inbox.

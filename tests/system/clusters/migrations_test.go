@@ -1,8 +1,6 @@
 package clusters_test
 
 import (
-	"bytes"
-	"log/slog"
 	"strings"
 	"testing"
 
@@ -30,14 +28,21 @@ func (c cluster) openWithoutOrdering(t *testing.T) []*gorm.DB {
 	return nodes
 }
 
-// migrate calls Up, and returns the log.
-func migrate(t *testing.T, db *gorm.DB) string {
+func migrate(t *testing.T, db *gorm.DB) {
 	t.Helper()
-	var log bytes.Buffer
-	if err := migrations.Up(t.Context(), poolOf(t, db), migrations.WithInbox(), migrations.WithLogger(slog.New(slog.NewTextHandler(&log, nil)))); err != nil {
+	if err := migrations.Up(t.Context(), poolOf(t, db), migrations.WithInbox()); err != nil {
 		t.Error(err)
 	}
-	return log.String()
+}
+
+// failToMigrate calls Up, and returns the text of its error.
+func failToMigrate(t *testing.T, db *gorm.DB) string {
+	t.Helper()
+	err := migrations.Up(t.Context(), poolOf(t, db), migrations.WithInbox())
+	if err == nil {
+		t.Fatal("Up has succeeded, want an error")
+	}
+	return err.Error()
 }
 
 func testMigrationLease(t *testing.T, c cluster) {
@@ -51,11 +56,10 @@ func testMigrationLease(t *testing.T, c cluster) {
 	t.Run("abandoned before the change", func(t *testing.T) {
 		nodes := c.openWithoutOrdering(t)
 		requireNoError(t, nodes[1].Exec(abandonTheLease).Error)
-		log := migrate(t, nodes[1])
+		failure := failToMigrate(t, nodes[1])
 		assertOnAllNodes(t, nodes, countOrdering, 0)
 
-		_, advice, _ := strings.Cut(log, "end its lease with: ")
-		statement, _, _ := strings.Cut(advice, `"`)
+		_, statement, _ := strings.Cut(failure, "end its lease with: ")
 		requireNoError(t, nodes[1].Exec(statement).Error)
 		migrate(t, nodes[1])
 		assertOnAllNodes(t, nodes, countOrdering, 1)
@@ -72,7 +76,7 @@ func testMigrationLease(t *testing.T, c cluster) {
 		backup := nodes[0].Begin()
 		defer backup.Rollback()
 		requireNoError(t, backup.Exec("SELECT 1 FROM idempotency_keys_inbox").Error)
-		migrate(t, nodes[0])
+		failToMigrate(t, nodes[0])
 		assertOnAllNodes(t, nodes, countOrdering, 0)
 		assertOnAllNodes(t, nodes, countLeases, 0)
 	})
