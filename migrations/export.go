@@ -157,7 +157,7 @@ func (t *target) exportedMigrations() []migration {
 		switch {
 		case m.version == keysVersion:
 			list[i].text = withGuard(m.text, upAnnotation, t.backend.dialectGuard()+"\n"+t.backend.searchPathGuard()+t.conflictGuard())
-		case m.version == privilegesVersion: // A first file from an earlier version has no guard.
+		case m.version == privilegesVersion: // The directory's first file may lack the guard.
 			list[i].text = paragraphs(upAnnotation, t.backend.searchPathGuard()+t.backend.protectionSQL(), downAnnotation, m.down)
 		case m.concurrent && t.repartitioned:
 			list[i].text = t.render(indexCheckMigration)

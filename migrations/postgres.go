@@ -29,7 +29,7 @@ func newPostgresBackend(t *target) (backend, error) { return &postgresBackend{ta
 func (*postgresBackend) quoteIdent(name string) string { return store.QuoteName(name) }
 func (*postgresBackend) sourceDir() string             { return "." }
 
-// markerSuffix is empty. The oldest exported files state their partitions after the marker.
+// markerSuffix is empty, because a marker without a suffix identifies an exported file as one for PostgreSQL.
 func (*postgresBackend) markerSuffix() string { return "" }
 
 // lockSQL begins every transaction that changes the schema. A second process waits in the server until the first has

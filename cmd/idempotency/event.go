@@ -52,7 +52,7 @@ func displayReason(reason string) string {
 	if reason == store.MismatchReason {
 		return triage.DescribeReason(reason)
 	}
-	// Earlier versions stored the second prefix.
+	// A stored reason can have either prefix.
 	for _, prefix := range []string{"database error: ", "the database refused a statement: "} {
 		if cause, ok := strings.CutPrefix(reason, prefix); ok {
 			return truncate(sanitize.Line(cause), maxReasonWidth) + " (database error)"

@@ -37,7 +37,7 @@ func providerID(key store.Key) string {
 	case !isComposite:
 		return key.EventID
 	case key.Source == httpSource || key.Source == grpcSource:
-		return unquoteID(apiNamespace.ReplaceAllString(key.EventID, "")) // Earlier versions stored the header's quotes.
+		return unquoteID(apiNamespace.ReplaceAllString(key.EventID, "")) // A stored ID can have the header's quotes.
 	case isPresetKey(key, "github", githubID), isPresetKey(key, "slack", slackID):
 		return first
 	case isPresetKey(key, "shopify", shopifyID):

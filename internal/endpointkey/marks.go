@@ -41,8 +41,7 @@ func (m Marks) Differ(other Marks) bool {
 	return len(m) > 0 && len(other) > 0
 }
 
-// In the column payload_digest, marks precede the digest, as in "endpoint[bWFyayAx]:" and 32 bytes of SHA-256. Version 0.17.0 takes
-// them for the name of an unknown digest, or for its beginning, and replays the key without comparing payloads.
+// In the column payload_digest, marks precede the digest, as in "endpoint[bWFyayAx]:" and 32 bytes of SHA-256.
 const (
 	storedPrefix = "endpoint["
 	storedSuffix = "]:"
