@@ -15,20 +15,17 @@ import "embed"
 //go:embed *.sql mysql/*.sql sqlite/*.sql
 var FS embed.FS
 
-// SQL returns all migrations as one transaction of plain SQL, for deployments in which a program must not change the
-// schema. Run it with psql, or any other client that accepts several statements. SQL does not connect to a database.
+// SQL returns all migrations as one script of plain SQL, for psql or [other migration tools]. The script has the same result as
+// [Up], including the records in the version table, and is safe to rerun. On PostgreSQL, it is one transaction. SQL does not
+// connect to a database, and returns an error only for invalid options.
 //
-// The script has the same result as [Up]. It creates the version table and records the migrations, so a later Up by
-// another role has nothing to do. It changes nothing on a table that is already migrated, and it is serialized with
-// concurrent calls of Up. Unlike Up, it does not validate the table: run [Warnings] afterwards.
+// The script does not validate the tables, so run [Warnings] afterwards. On PostgreSQL, an upgraded table of more than 8 MB still
+// lacks its new indexes, and Warnings returns the statements that build them.
 //
-// A transaction cannot build an index concurrently, so an upgraded table of more than 8 MB still lacks its index on
-// expires_at afterwards, and such an inbox its indexes for ordering keys. [Warnings] returns the statements to run.
+// SQLite cannot add a column conditionally. If an existing inbox table lacks the columns for ordering keys, the script fails with
+// "no such column", and a comment in it has the statements to run first.
 //
-// For MySQL and SQLite (see [WithDialect]), the script consists of separate statements that are safe to rerun. SQLite
-// cannot add a column conditionally, so its statements for the inbox's ordering keys are in a comment at the end.
-//
-// SQL returns an error only for invalid options.
+// [other migration tools]: https://github.com/gorm-idempotency/idempotency/blob/main/docs/reference/schema.md#other-migration-tools
 func SQL(opts ...Option) (text string, err error) {
 	defer wrapError(&err, "migration SQL")
 	o := newOptions(opts)

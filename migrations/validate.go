@@ -21,8 +21,8 @@ import (
 // Unless its name has a schema, the table must be in the first schema of PostgreSQL's search path. It may hide the keys of a
 // later schema only with [WithSchemaPerTenant].
 //
-// With [WithInbox], it also returns an error if the inbox table is missing, could lose a message, or is not in the schema
-// of the idempotency_keys table.
+// With [WithInbox], it also returns an error if the inbox table is missing, lacks a column, could lose a message, or is not in
+// the schema of the idempotency_keys table.
 //
 // The error lists every problem and satisfies errors.Is(err, idempotency.ErrSchema). Any other error means that the
 // catalog could not be read. Validate does not check which migrations are applied. [Warnings] also reports missing
