@@ -16,6 +16,7 @@ var errOtherBuilder = errors.New("another process is building indexes in this da
 //
 // Only one process builds, and the others skip the step. The builder holds an advisory lock in a separate transaction,
 // which stays idle so that the build does not wait for it. A session-level lock would remain on a pooler's connection.
+// A pool of one connection has none for the lock, so its process may build at the same time as another.
 func (b *postgresBackend) buildIndexes(ctx context.Context, db *sql.DB, m migration) error {
 	statements, err := b.missingIndexes(ctx, db, m)
 	if err != nil || len(statements) == 0 {
