@@ -14,17 +14,18 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store/errtree"
 )
 
-// SQLState returns the SQLSTATE of err, or "". It uses an interface, so it works for pgx, lib/pq and errors that wrap
-// theirs.
+// SQLState returns the SQLSTATE of err, or "".
 func SQLState(err error) string {
-	if err == nil {
-		return "" // The variable below costs an allocation.
-	}
-	var coded interface{ SQLState() string }
-	if errors.As(err, &coded) {
+	if coded, ok := errors.AsType[serverError](err); ok {
 		return coded.SQLState()
 	}
 	return ""
+}
+
+// serverError matches the errors of both pgx and lib/pq.
+type serverError interface {
+	error
+	SQLState() string
 }
 
 // IsFromServer implements store.Dialect.
@@ -306,11 +307,8 @@ var conditionNames = map[string]string{
 
 // objectNames returns the names of the constraint, table and column that an error is about.
 func objectNames(err error) (names string) {
-	var coded interface {
-		error
-		SQLState() string
-	}
-	if !errors.As(err, &coded) {
+	coded, ok := errors.AsType[serverError](err)
+	if !ok {
 		return ""
 	}
 	for _, kind := range []string{"Constraint", "Table", "Column"} {
