@@ -11,12 +11,12 @@ const resolverAdvice = "if dbresolver's Sources has the database that you opened
 
 // useResolverSource points a statement at the pool to which gorm.io/plugin/dbresolver sends the writes of its table, and
 // reports whether it did. A handler must read from that pool, because a replica does not have the handler's writes.
-func useResolverSource(db *gorm.DB, op operation) bool {
+func useResolverSource(db *gorm.DB, op operation, handler *Scope) bool {
 	conn := gormconn.ConnOf(db)
 	if !gormconn.HasResolver(db) || gormconn.InTransaction(conn) {
 		return false
 	}
-	source := gormconn.ResolveSource(db)
+	source := gormconn.ResolveSource(db, handler.Pool)
 	if source == nil { // A Preload or a hook may have inherited the pool of another table.
 		if !isRead(db, op) || !gormconn.IsResolverPool(db, PoolOf(db)) {
 			return false

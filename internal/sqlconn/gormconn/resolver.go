@@ -19,7 +19,10 @@ func resolverOf(db *gorm.DB) func(*gorm.DB) { return db.Callback().Query().Get(r
 
 // ResolveSource returns the pool that dbresolver would choose for db's statement if it were a write. It returns nil if the
 // statement's table has no resolver. It requires HasResolver.
-func ResolveSource(db *gorm.DB) gorm.ConnPool {
+//
+// dbresolver does not know a pool that gormtest has put in the original's place, so ResolveSource substitutes it if it is the
+// handler's pool.
+func ResolveSource(db *gorm.DB, handlerPool gorm.ConnPool) gorm.ConnPool {
 	// This setting takes precedence over that of the Read clause. It must not stay in a chain that the application keeps.
 	const writeSetting = resolverName + ":write"
 	if _, wasSet := db.Statement.Settings.LoadOrStore(writeSetting, struct{}{}); !wasSet {
@@ -30,8 +33,8 @@ func ResolveSource(db *gorm.DB) gorm.ConnPool {
 	resolverOf(db)(db)
 	source := db.Statement.ConnPool
 	db.Statement.ConnPool = original
-	if pool, isRouted := unwrapToPool(db.ConnPool).(*Pool); isRouted && Unwrap(source) == pool.Replaces {
-		return db.ConnPool // dbresolver knows only the pool that it was registered with.
+	if pool, isRouted := unwrapToPool(db.ConnPool).(*Pool); isRouted && Unwrap(source) == pool.Replaces && handlerPool == pool.DB {
+		return db.ConnPool
 	}
 	return source
 }
@@ -41,7 +44,7 @@ func ResolveSource(db *gorm.DB) gorm.ConnPool {
 func HasSourceForAllTables(db *gorm.DB) bool {
 	withoutTable := &gorm.DB{Config: db.Config}
 	withoutTable.Statement = &gorm.Statement{DB: withoutTable, Context: context.Background()}
-	source := ResolveSource(withoutTable)
+	source := ResolveSource(withoutTable, ConfiguredPool(db))
 	return source != nil && Unwrap(source) != ConfiguredPool(db)
 }
 
