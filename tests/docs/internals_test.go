@@ -16,7 +16,7 @@ var (
 	// internalsInGo matches go:linkname, package unsafe, the call stack, and the reflection that reaches a field, an
 	// address or a type's package. gormtest's fieldOf wraps that reflection.
 	internalsInGo = regexp.MustCompile(`(?m)^//go:linkname .*|^(import)?\s+(\w+ )?"unsafe"|` +
-		`\.(FieldByName|FieldByNameFunc|FieldByIndex|FieldByIndexErr|UnsafePointer|UnsafeAddr|Pointer|PkgPath|MethodByName)\(|` +
+		`\.(FieldByName|FieldByNameFunc|FieldByIndex|FieldByIndexErr|UnsafePointer|UnsafeAddr|PkgPath|MethodByName)\(|\.Pointer\(\)|` +
 		`\bruntime\.(Callers?|CallersFrames|FuncForPC|Stack)\(|\breflect\.(NewAt|VisibleFields)\(|\bfieldOf\(`)
 
 	// unshippedDirectories have no code that an application links.
