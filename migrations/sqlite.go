@@ -3,6 +3,7 @@ package migrations
 import (
 	"context"
 	"database/sql"
+	"fmt"
 	"strings"
 	"time"
 
@@ -85,9 +86,15 @@ func (b sqliteBackend) applyIfPendingSQL(m migration) string {
 		m.up = strings.Replace(m.up, primaryKey, columns+primaryKey, 1)
 	case orderingVersion:
 		_, statements, _ := strings.Cut(m.up, "\n"+alter)
-		m.up = advice + strings.ReplaceAll(alter+statements, alter, "-- "+alter)
+		return advice + strings.ReplaceAll(alter+statements, alter, "-- "+alter) + b.recordIfAppliedSQL(m.version)
 	}
 	return b.baseBackend.applyIfPendingSQL(m)
+}
+
+// recordIfAppliedSQL is conditional, because the sqlite3 shell continues after a failed statement.
+func (b sqliteBackend) recordIfAppliedSQL(version int64) string {
+	const format = "%s INTO %s (version_id, is_applied) SELECT %d, true WHERE %s;\n"
+	return fmt.Sprintf(format, b.insertIgnore, b.quoteTable(b.versionTable), version, b.resultCondition(version))
 }
 
 func (sqliteBackend) dialectGuard() string {

@@ -290,3 +290,14 @@ func eachPluginOrder(t *testing.T, test func(t *testing.T, db *gorm.DB)) {
 		}
 	})
 }
+
+func TestCallOnASourceOfAResolverUnderAnyKey(t *testing.T) {
+	t.Parallel()
+	resolver := dbresolver.Register(dbresolver.Config{Sources: separatePool(t, gormtest.DSN(t))}, "archive")
+	config := &gorm.Config{Plugins: map[string]gorm.Plugin{"resolver": resolver}}
+	db := openWithPlugins(t, gormtest.DSN(t), config, idempotency.New(idempotency.Config{}))
+
+	_, err := idempotency.Do(db.Clauses(dbresolver.Use("archive"), dbresolver.Write), "s", "evt", nil, addOrder)
+	requireNoError(t, err)
+	assertVisibleOrders(t, db, 0)
+}

@@ -21,6 +21,21 @@ func (i installation) assertOrdering(rows int) {
 	i.assertComplete()
 }
 
+// The sqlite3 shell continues after a failed statement.
+func TestUpRepairsAnInboxOnWhichTheScriptFailed(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := installationBeforeOrdering(t)
+		script, err := migrations.SQL(migrations.WithInbox(), migrations.WithDialect("sqlite"))
+		fixture.RequireNoError(t, err)
+		for statement := range strings.SplitSeq(script, ";\n") {
+			_ = i.db.Exec(statement)
+		}
+		fixture.RequireNoError(t, i.library().up())
+		i.assertOrdering(0)
+	}, testdb.SQLite)
+}
+
 func TestEachToolAddsOrderingKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

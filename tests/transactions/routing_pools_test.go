@@ -204,6 +204,22 @@ func TestHandleWhoseConfigHasAnotherPoolIsRejected(t *testing.T) {
 	})
 }
 
+// GORM's sessions share one statement cache, which remembers the first pool that has used it.
+func TestSessionsWithTheirOwnPoolsCanCacheStatements(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db, _ := openOrder{"prepare", "open a", "use a"}.open(t, newPlugin(t), testdb.Of(t).DSN(t), "")
+		_, tenant := newOrdersDatabase(t)
+		session := db.WithContext(t.Context())
+		session.ConnPool = tenant.ConnPool
+		session.Statement.ConnPool = tenant.ConnPool
+		fixture.RequireNoError(t, session.Transaction(func(tx *gorm.DB) error {
+			return fixture.ViaDo(tx.Session(&gorm.Session{PrepareStmt: true}), "e", fixture.WriteOrder)
+		}))
+		fixture.AssertOrderCount(t, tenant, "e", 1)
+	})
+}
+
 func TestUseRejectsAHandleWhoseConfigHasAnotherPool(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

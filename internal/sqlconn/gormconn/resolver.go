@@ -53,13 +53,16 @@ func IsResolverPool(db *gorm.DB, pool gorm.ConnPool) (found bool) {
 	type poolLister interface {
 		Call(each func(gorm.ConnPool) error) error
 	}
-	resolver, ok := db.Plugins[resolverName].(poolLister)
-	if !ok || CheckComparable(pool) != nil {
+	if CheckComparable(pool) != nil {
 		return false
 	}
-	_ = resolver.Call(func(listed gorm.ConnPool) error {
-		found = found || Unwrap(listed) == pool
-		return nil
-	})
+	for _, plugin := range db.Plugins { // In Config.Plugins, the application chooses the keys.
+		if resolver, ok := plugin.(poolLister); ok && plugin.Name() == resolverName {
+			_ = resolver.Call(func(listed gorm.ConnPool) error {
+				found = found || Unwrap(listed) == pool
+				return nil
+			})
+		}
+	}
 	return found
 }
