@@ -29,7 +29,7 @@ func TestUpRepairsAnInboxOnWhichTheScriptFailed(t *testing.T) {
 		script, err := migrations.SQL(migrations.WithInbox(), migrations.WithDialect("sqlite"))
 		fixture.RequireNoError(t, err)
 		for statement := range strings.SplitSeq(script, ";\n") {
-			_ = i.db.Exec(statement)
+			_, _ = i.db.ConnPool.ExecContext(t.Context(), statement)
 		}
 		fixture.RequireNoError(t, i.library().up())
 		i.assertOrdering(0)
