@@ -1,5 +1,5 @@
 // Package testpg provides PostgreSQL to the project's tests, and skips those that cannot have it. It imports only
-// pgserver and the standard library, so that the tests of any package can use it.
+// pgserver, pgx and the standard library, so that the tests of any package can use it.
 //
 // If IDEMPOTENCY_TEST_DATABASES includes postgres, a missing server fails the test instead.
 //
@@ -76,7 +76,11 @@ var startShared = sync.OnceValue(func() error {
 	if err != nil {
 		return fmt.Errorf("the test needs PostgreSQL: install it or set %s, and rerun with -count=1\n%w", dsnVariable, err)
 	}
-	return os.Setenv(dsnVariable, server.DSN("postgres"))
+	dsn := server.DSN("postgres")
+	if err := speedUpLogins(context.Background(), dsn); err != nil {
+		return fmt.Errorf("prepare the test server: %w", err)
+	}
+	return os.Setenv(dsnVariable, dsn)
 })
 
 // Start starts a server that only the calling test uses, and stops it when the test ends.
