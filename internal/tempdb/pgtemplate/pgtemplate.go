@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -38,6 +39,9 @@ type Template struct {
 
 	// copyStrategy is the STRATEGY clause for CREATE DATABASE, or "" for the server's default.
 	copyStrategy string
+
+	// isVerified means that a DSN has led to a new database. The others take the same route.
+	isVerified atomic.Bool
 
 	// idle holds connections between statements. It is not a pool, whose goroutines users' leak checks would report.
 	idle chan *pgx.Conn
@@ -70,7 +74,7 @@ func (t *Template) endsInEmptyValue() bool {
 	return err != nil && strings.HasSuffix(t.dsn, "=")
 }
 
-// Copy creates a database, checks that [Template.DSN] leads to it, and returns its name.
+// Copy creates a database, and returns its name. Until one has succeeded, it checks that [Template.DSN] leads there.
 func (t *Template) Copy() (string, error) { return t.copyOf(t.name) }
 
 // Empty is [Template.Copy] for a database without any tables.
@@ -81,9 +85,13 @@ func (t *Template) copyOf(original string) (string, error) {
 	if err := t.exec("CREATE DATABASE " + name + " TEMPLATE " + original + t.copyStrategy); err != nil {
 		return "", err
 	}
+	if t.isVerified.Load() {
+		return name, nil
+	}
 	if err := t.verify(name); err != nil {
 		return "", errors.Join(err, t.Drop(name))
 	}
+	t.isVerified.Store(true)
 	return name, nil
 }
 
