@@ -95,6 +95,7 @@ func TestPoolerWithOneDatabaseIsRejected(t *testing.T) {
 			shop := newShop(t)
 			template, err := Open(startPooler(t, shop.Config()), 0, options...)
 			if err == nil {
+				_, _ = template.Copy() // A failed check must be repeated for the next test.
 				_, err = template.Copy()
 			}
 			if !strings.Contains(fmt.Sprint(err), "connect directly") {
