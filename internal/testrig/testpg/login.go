@@ -9,13 +9,13 @@ import (
 	"encoding/base64"
 	"fmt"
 
-	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5"
 )
 
 // speedUpLogins stores the role's password with one round of hashing instead of 4,096, which a client repeats for each
 // connection. The rounds protect only passwords that can be guessed, and a temporary server has a random one.
 func speedUpLogins(ctx context.Context, dsn string) error {
-	config, err := pgconn.ParseConfig(dsn)
+	config, err := pgx.ParseConfig(dsn)
 	if err != nil {
 		return err
 	}
@@ -23,12 +23,13 @@ func speedUpLogins(ctx context.Context, dsn string) error {
 	if err != nil {
 		return err
 	}
-	conn, err := pgconn.ConnectConfig(ctx, config)
+	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
 		return err
 	}
 	defer conn.Close(ctx)
-	return conn.Exec(ctx, "ALTER ROLE CURRENT_USER PASSWORD '"+secret+"'").Close()
+	_, err = conn.Exec(ctx, "ALTER ROLE CURRENT_USER PASSWORD '"+secret+"'")
+	return err
 }
 
 // scramSecret returns a password in the form that the server stores, from RFC 5803. The setting scram_iterations would do
