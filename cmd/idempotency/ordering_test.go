@@ -72,7 +72,7 @@ func TestCommandsAskForTheMigrationForOrderingKeys(t *testing.T) {
 		dsn := testdb.Of(t).FirstInboxDSN(t)
 		const advice = "idempotency migrate up --inbox"
 		runSteps(t, dsn, []step{
-			{addDeadLetter, "doctor", 2, "inbox-schema|" + advice},
+			{addDeadLetter, "doctor", 2, "inbox-schema|" + advice + "|Apply the inbox's pending migrations"},
 			{"", "show shop evt_1", 1, advice},
 			{"", "list --pending", 2, advice},
 			{"", "list --ordering-key 1234", 2, advice},
