@@ -328,8 +328,12 @@ func upgradeOnCitus(t *testing.T) {
 	db := fixture.OpenDB(t, fixture.DBOptions{Dialector: postgres.Open(testdb.CitusSchema(t))})
 	fixture.MustExec(t, db, firstMigration(t))
 	fixture.MustExec(t, db, "SELECT create_distributed_table('idempotency_keys', 'event_id', shard_count => 4)")
+	fixture.RequireError(t, fixture.ViaDo(db, "kept", fixture.MustNotRun(t)), idempotency.ErrSchema)
+
+	fixture.MustExec(t, db, "ALTER TABLE idempotency_keys ADD COLUMN expires_at timestamptz") // Only to store two keys.
 	fixture.RequireProcessed(t, db, "kept")
 	fixture.RequireProcessed(t, db, "expired")
+	fixture.MustExec(t, db, "ALTER TABLE idempotency_keys DROP COLUMN expires_at")
 	fixture.MustExec(t, db, "UPDATE idempotency_keys SET claimed_at = '2020-01-01' WHERE event_id = 'expired'")
 	assertIndexIsBuiltConcurrently(t, db)
 
