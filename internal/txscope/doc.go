@@ -25,8 +25,9 @@
 //     only an inherited goroutine, and not the context, links it to the handler (Router.checkForeign).
 //  6. No handler. The statement runs as it would without the plugin (Router.checkOutside).
 //
-// There are three exceptions:
+// There are four exceptions:
 //
+//   - A write is rejected if its context or its goroutine is that of a handler in another transaction (two_handlers.go).
 //   - After a handler has returned, its statements wait for its transaction to end. They then belong to the enclosing
 //     handler, or to none ([FromContext]). If the handler was rolled back, late writes are rejected (late.go).
 //   - A handler must not end its transaction or write to the idempotency_keys table (Router.checkAllowed).
@@ -47,6 +48,7 @@
 //   - guess.go delays or rejects a statement that may belong to another request.
 //   - database.go tells rule 4 from rule 5, also for handles that share a gorm.Config, and resolver.go for dbresolver.
 //   - reject.go rejects what a handler must not do, and late.go rejects writes after a handler has failed.
+//   - two_handlers.go rejects one handler's write in the transaction of another.
 //   - begin.go rejects the statements that follow a failed Begin, whose Commit would end a caller's transaction.
 //   - escaped.go logs the writes that a rollback cannot reach.
 //
