@@ -92,10 +92,17 @@ func isLeftToDriver(valuer driver.Valuer) bool {
 	}
 	found, isCached := hasPgxMethod.Load(value.Type())
 	if !isCached {
-		found = slices.ContainsFunc(slices.Collect(value.Type().Methods()), func(method reflect.Method) bool {
-			return method.Name != "Value" && strings.HasSuffix(method.Name, "Value")
-		})
+		found = slices.ContainsFunc(slices.Collect(value.Type().Methods()), isPgxMethod)
 		hasPgxMethod.Store(value.Type(), found)
 	}
 	return found.(bool)
+}
+
+// isPgxMethod reports whether method is that of an interface such as pgtype.DateValuer. All but two return a type of that package.
+func isPgxMethod(method reflect.Method) bool {
+	if !strings.HasSuffix(method.Name, "Value") || method.Type.NumOut() != 2 {
+		return false
+	}
+	returnsPgxType := method.Type.Out(0).PkgPath() == "github.com/jackc/pgx/v5/pgtype"
+	return returnsPgxType || method.Name == "BytesValue" || method.Name == "NetipPrefixValue"
 }

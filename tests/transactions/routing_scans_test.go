@@ -5,6 +5,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -197,6 +198,29 @@ func TestQueryOfAScannerOrValuerSeesTheHandlersWrites(t *testing.T) {
 						t.Errorf("%s and %s: got the versions %d and %d and the error %v, want 2", senderName, readerName, valuer.seen, scanner.seen, err)
 					}
 				}
+			}
+			return nil
+		}))
+	})
+}
+
+// secretVersion has methods whose names resemble those of pgx's own types.
+type secretVersion struct{ *keyVersion }
+
+func (secretVersion) LogValue() slog.Value { return slog.StringValue("secret") }
+
+func (secretVersion) PlainValue() (string, error) { return "e", nil }
+
+func TestQueryOfAValuerWithOtherMethodsSeesTheHandlersWrites(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenWallets(t, fixture.DBOptions{})
+		fixture.RequireNoError(t, fixture.ViaDo(db, "e", func(tx *gorm.DB) error {
+			fixture.MustExec(t, tx, "UPDATE wallets SET balance = 2")
+			valuer := secretVersion{&keyVersion{db: fixture.GlobalHandle(db, tx)}}
+			fixture.MustExec(t, tx, "INSERT INTO orders (event) VALUES (?)", valuer)
+			if valuer.seen != 2 {
+				t.Errorf("got the version %d, want 2", valuer.seen)
 			}
 			return nil
 		}))
