@@ -3,6 +3,7 @@ package transactions
 import (
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"gorm.io/gorm"
@@ -118,6 +119,32 @@ func TestEarlyReleaseOfASessionLockIsFoundInAnyShape(t *testing.T) {
 		}
 		fixture.AssertOrderCount(t, db, "e", 0)
 	}, testdb.Server, testdb.GoroutineFallback)
+}
+
+func TestWriteInsideAnotherStatementCountsUnderASessionLock(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		wrapper := fixture.PerDatabase[string]{
+			Postgres: "DO $$ BEGIN %s; END $$",
+			MySQL:    "SET STATEMENT max_statement_time = 60 FOR %s",
+		}.Of(t)
+		if db.Name() == "mysql" && !strings.Contains(fixture.QueryValue[string](t, db, "SELECT VERSION()"), "MariaDB") {
+			t.Skip("only MariaDB has SET STATEMENT")
+		}
+		send := func(statement string) func(*gorm.DB) error {
+			return func(tx *gorm.DB) error { return tx.Exec(fmt.Sprintf(wrapper, statement)).Error }
+		}
+		l := sessionLocks.Of(t)[0]
+		assertEarlyUnlock(t, fixture.ViaDo(db, "write", l.around(7, send(insertOrderSQL))))
+		fixture.AssertNoError(t, fixture.ViaDo(db, "no lock", send(insertOrderSQL)))
+		read := fixture.PerDatabase[string]{Postgres: "PERFORM FROM orders FOR UPDATE", MySQL: "SELECT id FROM orders"}.Of(t)
+		fixture.AssertNoError(t, fixture.ViaDo(db, "read", l.around(7, send(read))))
+		if db.Name() == "postgres" {
+			assertEarlyUnlock(t, fixture.ViaDo(db, "lock inside", send("PERFORM pg_advisory_lock(7); "+insertOrderSQL+"; PERFORM pg_advisory_unlock(7)")))
+		}
+		fixture.AssertOrderCount(t, db, "e", 1)
+	}, testdb.Server)
 }
 
 func TestSessionLockThatCoversNoCommittedWriteIsAllowed(t *testing.T) {

@@ -60,6 +60,10 @@ func (s Syntax) SessionLocks(query string, args []any) (taken, released []string
 		switch {
 		case t.text == "?":
 			questionMarks++
+		case t.is("DO") && s != MySQL:
+			takenInside, releasedInside := s.SessionLocks(l.peekCodeBlock(), nil)
+			taken = append(taken, takenInside...)
+			released = append(released, releasedInside...)
 		case t.text == "(" && previous.is(sessionLockFunctions...):
 			taken = append(taken, l.peekLockName(args, questionMarks))
 		case t.text == "(" && previous.is(sessionUnlockFunctions...):
@@ -101,14 +105,41 @@ func (l *lexer) peekLockName(args []any, questionMarks int) string {
 func (s Syntax) ModifiesRows(query string) bool {
 	l := s.lexer(query)
 	for first := range l.statements() {
-		if first.is("WITH") {
-			first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
-		}
-		if first.is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE", "CALL") {
+		if l.modifiesRows(l.skipSetStatement(first)) {
 			return true
 		}
 	}
 	return false
+}
+
+// modifyingVerbs begin a statement that modifies rows, or that runs others which may.
+var modifyingVerbs = []string{"INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "CALL", "EXECUTE"}
+
+// modifiesRows is ModifiesRows for the statement that begins with first.
+func (l *lexer) modifiesRows(first token) bool {
+	switch {
+	case first.is("WITH"):
+		return !l.find("INSERT", "UPDATE", "DELETE", "MERGE").endsStatement()
+	case first.is("COPY"):
+		return l.next().text != "(" && l.find("FROM", "TO").is("FROM")
+	case first.is("DO") && !l.mysql: // MySQL's DO only evaluates expressions.
+		block := lexer{text: l.peekCodeBlock()}
+		for block.find(modifyingVerbs...).kind == tokenSemicolon {
+		}
+		return block.last.kind != tokenEOF
+	default:
+		return first.is(modifyingVerbs...) || first.is("REPLACE") || (first.is("LOAD") && l.mysql)
+	}
+}
+
+// peekCodeBlock returns the code of PostgreSQL's DO statement, whose keyword has just been read. It returns "" for the DO of
+// ON CONFLICT.
+func (l *lexer) peekCodeBlock() string {
+	ahead := *l
+	if ahead.accept("LANGUAGE") {
+		ahead.next()
+	}
+	return ahead.readConstant(nil)
 }
 
 // CountsItsRows reports whether the number of rows that query affects or returns is the number that it has changed. That is not
@@ -117,7 +148,7 @@ func (s Syntax) CountsItsRows(query string) bool {
 	l := s.lexer(query)
 	statements := 0
 	for first := range l.statements() {
-		if !first.is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE") {
+		if !l.skipSetStatement(first).is("INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE") {
 			return false
 		}
 		statements++

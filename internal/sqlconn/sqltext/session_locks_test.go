@@ -42,11 +42,12 @@ func TestSessionLocks(t *testing.T) {
 	args := []any{"a", 2, "c"}
 	for syntax, queries := range map[sqltext.Syntax]map[string]string{
 		sqltext.Standard: {
-			"SELECT pg_advisory_lock(2); SELECT pg_catalog.PG_ADVISORY_UNLOCK ($2)": `["2"] ["2"]`,
-			"SELECT pg_try_advisory_lock(1, HashText($1))":                          `["1" "," "hashtext" "(" "a" ")"] []`,
-			"UPDATE jobs SET done = true RETURNING pg_advisory_unlock_shared(id)":   `[] ["id"]`,
-			"SELECT pg_advisory_xact_lock(1), 'pg_advisory_unlock(1)'":              `[] []`,
-			"SELECT pg_advisory_unlock($9":                                          `[] ["$"]`,
+			"SELECT pg_advisory_lock(2); SELECT pg_catalog.PG_ADVISORY_UNLOCK ($2)":  `["2"] ["2"]`,
+			"SELECT pg_try_advisory_lock(1, HashText($1))":                           `["1" "," "hashtext" "(" "a" ")"] []`,
+			"UPDATE jobs SET done = true RETURNING pg_advisory_unlock_shared(id)":    `[] ["id"]`,
+			"SELECT pg_advisory_xact_lock(1), 'pg_advisory_unlock(1)'":               `[] []`,
+			"DO $$ BEGIN PERFORM pg_advisory_lock(1), pg_advisory_unlock(2); END $$": `["1"] ["2"]`,
+			"SELECT pg_advisory_unlock($9":                                           `[] ["$"]`,
 		},
 		sqltext.MySQL: {
 			"SELECT GET_LOCK(?, ?), RELEASE_LOCK(?)":     `["a"] ["c"]`,
@@ -64,14 +65,34 @@ func TestSessionLocks(t *testing.T) {
 
 func TestModifiesRows(t *testing.T) {
 	t.Parallel()
-	for query, want := range map[string]bool{
-		"SELECT pg_advisory_lock(1); UPDATE t SET n = 1":  true,
-		"WITH gone AS (DELETE FROM t) SELECT 1":           true,
-		"WITH held AS (SELECT 1 FOR UPDATE) TABLE held":   false,
-		"SELECT pg_advisory_lock(1); SELECT '; UPDATE t'": false,
+	for syntax, queries := range map[sqltext.Syntax]map[string]bool{
+		sqltext.Standard: {
+			"SELECT pg_advisory_lock(1); UPDATE t SET n = 1":                  true,
+			"WITH gone AS (DELETE FROM t) SELECT 1":                           true,
+			"WITH held AS (SELECT 1 FOR UPDATE) TABLE held":                   false,
+			"SELECT pg_advisory_lock(1); SELECT '; UPDATE t'":                 false,
+			"DO $a$ BEGIN PERFORM '$1'; IF found THEN DELETE FROM t; END $a$": true,
+			"DO LANGUAGE plpgsql 'BEGIN EXECUTE ''TRUNCATE t''; END'":         true,
+			"DO $$ BEGIN PERFORM 'INSERT' FROM t FOR UPDATE; END $$":          false,
+			"DO 'BEGIN RAISE NOTICE ''no update''; END'":                      false,
+			"DO $$ BEGIN":                   false,
+			"TRUNCATE t":                    true,
+			"EXECUTE credit(1)":             true,
+			"COPY t (a, b) FROM STDIN":      true,
+			"COPY (SELECT FROM t) TO 'out'": false,
+			"LOAD 'auto_explain'":           false,
+		},
+		sqltext.MySQL: {
+			"SET STATEMENT max_statement_time = 1 FOR UPDATE t SET n = 1": true,
+			"SET STATEMENT max_statement_time = 1 FOR SELECT n FROM t":    false,
+			"LOAD DATA LOCAL INFILE 'in' INTO TABLE t":                    true,
+			"DO 'UPDATE'": false,
+		},
 	} {
-		if got := sqltext.Standard.ModifiesRows(query); got != want {
-			t.Errorf("%q: got %t, want %t", query, got, want)
+		for query, want := range queries {
+			if got := syntax.ModifiesRows(query); got != want {
+				t.Errorf("%q: got %t, want %t", query, got, want)
+			}
 		}
 	}
 }

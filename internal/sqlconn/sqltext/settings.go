@@ -234,12 +234,11 @@ func (l *lexer) readConstant(args []any) string {
 		}
 		return parameterText(args[number-1])
 	case strings.HasPrefix(t.text, "$"): // $tag$text$tag$
-		_, rest, _ := strings.Cut(t.text[1:], "$")
-		text, _, _ := strings.Cut(rest, "$")
-		return text
+		tag, rest, _ := strings.Cut(t.text[1:], "$")
+		return strings.TrimSuffix(rest, "$"+tag+"$")
 	default: // 'text' or E'text'
 		_, rest, _ := strings.Cut(t.text, "'")
-		return strings.TrimSuffix(rest, "'")
+		return strings.ReplaceAll(strings.TrimSuffix(rest, "'"), "''", "'")
 	}
 }
 

@@ -120,6 +120,7 @@ func EndsTransaction(query string) (keyword string, found bool) {
 func WrittenTable(query string) string {
 	l := lexer{text: query}
 	for first := range l.statements() {
+		first = l.skipSetStatement(first)
 		if first.is("WITH", "EXPLAIN") {
 			first = l.find("INSERT", "UPDATE", "DELETE", "MERGE")
 		}
