@@ -25,8 +25,10 @@ import (
 //
 // Each route into the handler's transaction waits with endsSoon. CheckSender, which the driver calls, covers all of them.
 
-// guessWait is how long a statement that is only guessed to be a handler's waits for that handler to end.
-const guessWait = 500 * time.Millisecond
+// GuessWait is how long a statement that is only guessed to be a handler's waits for that handler to end. It must outlast a slow
+// call to another service. The statement's deadline does not end the wait, because the delivery would then have to fail too.
+// Only tests change it, before any handler runs.
+var GuessWait = 10 * time.Second
 
 // The reasons for rejecting a statement that may not be the handler's.
 const (

@@ -25,10 +25,19 @@ type failedHandler struct {
 	key      store.Key
 	callers  []lineage.Lineage
 	warnings *Warnings
+	syntax   sqltext.Syntax
+	// rejectionError is Config.RejectionError.
+	rejectionError func(key store.Key, operation, table, reason string) error
 }
 
 func (s *Scope) asFailed() failedHandler {
-	return failedHandler{key: s.Key.Key, callers: s.callerLineages(), warnings: s.Warnings}
+	return failedHandler{
+		key:            s.Key.Key,
+		callers:        s.callerLineages(),
+		warnings:       s.Warnings,
+		syntax:         s.Store.Syntax(),
+		rejectionError: s.RejectionError,
+	}
 }
 
 // failOnLaterRollback marks a successful nested handler as failed if the enclosing handler later rolls its key back.
@@ -92,6 +101,20 @@ func (r Router) rejectOrphan(db *gorm.DB, op operation, target *sharedtx.Subtx) 
 	err := r.RejectionError(failed.key, string(op), tableOf(db), reasonLateWrite)
 	detachOrphan(target, err)
 	_ = db.AddError(err)
+}
+
+// rejectLateQuery is rejectFailedContext and rejectOrphan for a statement that bypasses GORM's callbacks.
+func rejectLateQuery(ctx context.Context, target *sharedtx.Subtx, query string) error {
+	if s := failedScope(ctx); s != nil && !s.Store.Syntax().IsRead(query) {
+		return s.RejectLateWrite(query)
+	}
+	failed, isOrphan := orphanOf(ctx, target)
+	if !isOrphan || failed.syntax.IsRead(query) {
+		return nil
+	}
+	err := failed.rejectionError(failed.key, string(opRaw), sqltext.WrittenTable(query), reasonLateWrite)
+	detachOrphan(target, err)
+	return err
 }
 
 // orphanOf returns the failed handler that started this goroutine, unless the statement is recognisably not its work.

@@ -34,13 +34,13 @@ func (l *lifetime) end() {
 	close(l.ended)
 }
 
-// endsSoon waits briefly for the handler to return. If it does, endsSoon also waits for its transaction to end, and returns true.
+// endsSoon waits up to GuessWait for the handler to return. If it does, endsSoon also waits for its transaction to end, and returns true.
 // Once a call has waited in vain, the later ones do not wait, because a handler may have many of them.
 func (l *lifetime) endsSoon() bool {
 	if !l.Returned() && !l.outlastedGuess.Load() {
 		select {
 		case <-l.ended:
-		case <-time.After(guessWait):
+		case <-time.After(GuessWait):
 		}
 	}
 	if !l.Returned() {

@@ -157,3 +157,25 @@ func TestZeroWaitReturnsInFlightWithoutSQL(t *testing.T) {
 func startOrderCall(db *gorm.DB, id string, opts ...idempotency.Option) *fixture.AsyncCall {
 	return fixture.StartCall(db, "s", id, nil, fixture.PlaceOrder(id), opts...)
 }
+
+// The handler starts a cleanup, and then calls a slow payment provider.
+func TestGoroutineWithoutAContextWaitsForASlowHandler(t *testing.T) {
+	t.Parallel()
+	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
+		fixture.WithFakeTime(t, fixture.DBOptions{}, func(t *testing.T, db *gorm.DB) {
+			cleanUp := func() error { return fixture.InsertOrder(db, "cleanup") }
+			cleaned := make(chan error)
+			fixture.AssertNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+				go func() { cleaned <- cleanUp() }()
+				time.Sleep(9 * time.Second)
+				return fixture.WriteOrder(tx)
+			}))
+			fixture.AssertNoError(t, <-cleaned)
+
+			awaited := enter(db, "awaited", func(*gorm.DB) error { return fixture.OnGoroutine(cleanUp) })
+			fixture.RequireFailure(t, awaited, idempotency.ErrRefused)
+			fixture.AssertOrderCount(t, db, "e", 1)
+			fixture.AssertOrderCount(t, db, "cleanup", 1)
+		})
+	}, testdb.GoroutineFallback)
+}

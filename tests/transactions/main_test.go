@@ -4,8 +4,15 @@ package transactions
 
 import (
 	"testing"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/parallel"
+	"github.com/gorm-idempotency/idempotency/internal/txscope"
 )
 
-func TestMain(m *testing.M) { parallel.Main(m) }
+// TestMain shortens the wait that precedes the rejection of a goroutine's statement, because hundreds of statements here are
+// rejected. Package claims tests the real duration.
+func TestMain(m *testing.M) {
+	txscope.GuessWait = 500 * time.Millisecond
+	parallel.Main(m)
+}

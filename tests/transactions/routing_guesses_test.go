@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"strings"
 	"sync"
 	"testing"
@@ -68,27 +69,12 @@ func TestChainThatAHandlerHasUsedLosesNoWriteOfAnotherRequest(t *testing.T) {
 	}, testdb.GoroutineFallback)
 }
 
-// withFakeTime runs a test in which no time passes during a statement, so that a slow machine cannot end the wait of a guess.
-func withFakeTime(t *testing.T, options fixture.DBOptions, test func(t *testing.T, db *gorm.DB)) {
-	t.Helper()
-	// The goroutine of GORM's statement cache never ends, so it must start outside. The connections must be opened inside.
-	db := fixture.OpenDB(t, options)
-	pool, err := db.DB()
-	fixture.RequireNoError(t, err)
-	pool.SetMaxIdleConns(0)
-	pool.SetMaxIdleConns(8)
-	synctest.Test(t, func(t *testing.T) {
-		defer pool.Close()
-		test(t, db)
-	})
-}
-
-// eachChainSettingWithFakeTime combines eachChainSetting with withFakeTime.
+// eachChainSettingWithFakeTime combines eachChainSetting with fixture.WithFakeTime.
 func eachChainSettingWithFakeTime(t *testing.T, test func(t *testing.T, db *gorm.DB)) {
 	t.Helper()
 	testdb.Each(t, func(t *testing.T) {
 		for _, config := range chainSettings {
-			withFakeTime(t, fixture.DBOptions{GORM: config}, test)
+			fixture.WithFakeTime(t, fixture.DBOptions{GORM: config}, test)
 		}
 	}, testdb.GoroutineFallback)
 }
@@ -96,7 +82,7 @@ func eachChainSettingWithFakeTime(t *testing.T, test func(t *testing.T, db *gorm
 func TestGoroutineThatNothingWaitsForWritesAfterTheHandler(t *testing.T) {
 	t.Parallel()
 	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
-		withFakeTime(t, fixture.DBOptions{}, func(t *testing.T, db *gorm.DB) {
+		fixture.WithFakeTime(t, fixture.DBOptions{}, func(t *testing.T, db *gorm.DB) {
 			for name, write := range chainWrites {
 				written := make(chan error)
 				fixture.AssertNoError(t, enter(db, name, func(tx *gorm.DB) error {
@@ -109,6 +95,69 @@ func TestGoroutineThatNothingWaitsForWritesAfterTheHandler(t *testing.T) {
 				fixture.AssertOrderCount(t, db, name, 2)
 			}
 		})
+	}, testdb.GoroutineFallback)
+}
+
+// directWrites bypass GORM's callbacks.
+var directWrites = map[string]func(db *gorm.DB) error{
+	"Exec": func(db *gorm.DB) error { return execRaw(db, insertOrderSQL) },
+	"QueryRow": func(db *gorm.DB) error {
+		return db.Statement.ConnPool.QueryRowContext(db.Statement.Context, insertOrderSQL).Scan()
+	},
+	"Prepare": func(db *gorm.DB) error {
+		statement, err := db.Statement.ConnPool.PrepareContext(db.Statement.Context, insertOrderSQL)
+		if err != nil {
+			return err
+		}
+		defer statement.Close()
+		_, err = statement.Exec()
+		return err
+	},
+}
+
+func TestWaitingWriteIsRejectedIfTheHandlerFails(t *testing.T) {
+	t.Parallel()
+	writes := maps.Clone(directWrites)
+	writes["Create"] = fixture.WriteOrder
+	writes["Transaction"] = func(db *gorm.DB) error { return db.Transaction(directWrites["Exec"]) }
+	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
+		fixture.WithFakeTime(t, fixture.DBOptions{}, func(t *testing.T, db *gorm.DB) {
+			for name, write := range writes {
+				written := make(chan error)
+				fixture.RequireFailure(t, enter(db, "e", func(*gorm.DB) error {
+					go func() { written <- write(db) }()
+					synctest.Wait()
+					return fixture.ErrRollback
+				}), fixture.ErrRollback)
+				if err := <-written; !errors.Is(err, idempotency.ErrRefused) {
+					t.Errorf("%s: got error %v, want a refusal", name, err)
+				}
+			}
+			fixture.AssertOrderCount(t, db, "e", 0)
+		})
+	}, testdb.GoroutineFallback)
+}
+
+func TestDirectWriteAfterAFailedHandlerIsRejected(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		var failed *gorm.DB
+		fixture.RequireError(t, fixture.ViaDo(db, "inner", func(tx *gorm.DB) error {
+			failed = db.WithContext(tx.Statement.Context)
+			return fixture.ErrRollback
+		}), fixture.ErrRollback)
+		read := func(db *gorm.DB) error { return execRaw(db, "SELECT id FROM orders") }
+		for _, write := range directWrites {
+			fixture.AssertNoError(t, read(failed))
+			assertRejectedFor(t, write(failed), "inner")
+
+			worker := workerOfFailedDelivery(t, db)
+			fixture.AssertNoError(t, worker.run(read, db))
+			assertRejectedFor(t, worker.run(write, db), "inner")
+			fixture.AssertNoError(t, worker.run(func(db *gorm.DB) error { return fixture.InsertOrder(db, "another request") }, db))
+		}
+		fixture.AssertOrderCount(t, db, "e", 0)
 	}, testdb.GoroutineFallback)
 }
 

@@ -72,12 +72,12 @@ func TestWriteInAnotherHandlersTransactionFailsOnlyItsSender(t *testing.T) {
 				return share(inTx, use)
 			}, func(shared *gorm.DB) {
 				fixture.RequireFailure(t, enter(db, "intruder", func(tx *gorm.DB) error {
-					careless := shared.WithContext(tx.Statement.Context)
+					careless := func() *gorm.DB { return shared.WithContext(tx.Statement.Context) }
 					for _, name := range []string{"Create", "Exec", "Transaction"} {
-						assertRejectedAsIntruder(t, lateWrites[name](careless))
-						assertRejectedAsIntruder(t, fixture.OnGoroutine(func() error { return lateWrites[name](careless) }))
+						assertRejectedAsIntruder(t, lateWrites[name](careless()))
+						assertRejectedAsIntruder(t, fixture.OnGoroutine(func() error { return lateWrites[name](careless()) }))
 					}
-					fixture.AssertNoError(t, readOrders(careless))
+					fixture.AssertNoError(t, readOrders(careless()))
 					return nil
 				}), idempotency.ErrRefused)
 			}))

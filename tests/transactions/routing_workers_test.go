@@ -56,7 +56,7 @@ func TestWorkersRowsOutliveTheHandler(t *testing.T) {
 func TestWorkersReadThatRacesWithASkipSucceeds(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		withFakeTime(t, fixture.DBOptions{}, func(t *testing.T, db *gorm.DB) {
+		fixture.WithFakeTime(t, fixture.DBOptions{}, func(t *testing.T, db *gorm.DB) {
 			fixture.RequireNoError(t, db.Create(make([]fixture.Order, 100)).Error)
 			for range 50 {
 				started := make(chan struct{})

@@ -3,6 +3,7 @@ package gormconn
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 )
 
 // Pool replaces the application's *sql.DB in its *gorm.DB, because GORM has no callback for Begin. It behaves like the
@@ -89,3 +90,16 @@ func (p *Pool) Query(query string, args ...any) (*sql.Rows, error) {
 func (p *Pool) QueryRow(query string, args ...any) *sql.Row {
 	return p.QueryRowContext(context.Background(), query, args...)
 }
+
+// RejectingPool returns a pool on which every call fails with err, and a function that closes it. Only a pool can put an error
+// into the *sql.Row of QueryRowContext.
+func RejectingPool(err error) (pool *sql.DB, release func()) {
+	pool = sql.OpenDB(rejectingDriver{err: err})
+	return pool, func() { _ = pool.Close() }
+}
+
+type rejectingDriver struct{ err error }
+
+func (d rejectingDriver) Connect(context.Context) (driver.Conn, error) { return nil, d.err }
+func (d rejectingDriver) Open(string) (driver.Conn, error)             { return nil, d.err }
+func (d rejectingDriver) Driver() driver.Driver                        { return d }
