@@ -8,47 +8,37 @@ import (
 	"github.com/jackc/pgx/v5"
 )
 
-// newBatch returns a batch of the pending statements followed by query.
+// newBatch returns a batch of query, which is preceded by BEGIN if that is pending.
 func (c *conn) newBatch(query string, args []driver.NamedValue) *pgx.Batch {
 	batch := &pgx.Batch{}
-	for _, pending := range c.pending {
-		batch.Queue(pending)
+	if c.pendingBegin != "" {
+		batch.Queue(c.pendingBegin)
 	}
 	batch.Queue(query, values(args)...)
 	return batch
 }
 
-// queryBatch is sendBatch for callers that return driver.Rows, which must be a nil interface after an error.
-func (c *conn) queryBatch(ctx context.Context, batch *pgx.Batch, query string) (driver.Rows, error) {
-	rows, err := c.sendBatch(ctx, batch, query)
-	if err != nil {
-		return nil, err
-	}
-	return rows, nil
-}
-
 // sendBatch sends a batch from newBatch in one round trip, and returns the rows of its query.
-func (c *conn) sendBatch(ctx context.Context, batch *pgx.Batch, query string) (*bufferedRows, error) {
+func (c *conn) sendBatch(ctx context.Context, batch *pgx.Batch) (driver.Rows, error) {
 	if c.Conn().IsClosed() {
 		return nil, driver.ErrBadConn
 	}
 	results := c.Conn().SendBatch(ctx, batch)
 	rows, readErr := c.readBatch(results)
 	if err := c.closeBatch(results, readErr); err != nil {
-		delete(c.executed, query)
 		return nil, err
 	}
 	return rows, nil
 }
 
-// readBatch reads the results of the pending statements, and then the rows of the query. A statement that was not
-// executed remains pending, because nothing may run without it.
+// readBatch reads the result of a pending BEGIN, and then the rows of the query. A BEGIN that was not executed remains
+// pending, because nothing may run without it.
 func (c *conn) readBatch(results pgx.BatchResults) (*bufferedRows, error) {
-	for len(c.pending) > 0 {
+	if c.pendingBegin != "" {
 		if _, err := results.Exec(); err != nil {
 			return nil, err
 		}
-		c.pending = c.pending[1:]
+		c.pendingBegin = ""
 	}
 	return readRows(c.Conn().TypeMap(), results)
 }

@@ -5,7 +5,6 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -14,19 +13,20 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/pipehint"
 )
 
-// conn is a pgx connection that follows the hints of package pipehint. It sends BEGIN or a savepoint together with the
-// next statement, and COMMIT or ROLLBACK together with the previous one. Calls without a hint are passed to pgx.
+// conn is a pgx connection that follows the hints of package pipehint. It sends BEGIN together with the next statement,
+// and COMMIT or ROLLBACK together with the previous one. Calls without a hint are passed to pgx.
+//
+// Only the library's statements are batched. An application's write cannot share a batch with its savepoint: pgx prepares
+// and encodes a whole batch before it executes anything, so a failure there would abort the transaction or close the
+// connection. A batch also returns some types in another format, and fails on COPY.
 type conn struct {
 	*pgxConn
 
 	// tx is the current transaction if the library began it, and nil otherwise.
 	tx *transaction
 
-	// pending holds the BEGIN or savepoint statements that must be sent before the next statement of tx.
-	pending []string
-
-	// executed holds the statements that have run outside a batch.
-	executed map[string]*executedStatement
+	// pendingBegin is the BEGIN that must be sent before the first statement of tx. It is empty once it has been sent.
+	pendingBegin string
 
 	mode pgx.QueryExecMode
 
@@ -63,41 +63,21 @@ func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, e
 	if !deferBegin {
 		return c.pgxConn.BeginTx(ctx, opts)
 	}
-	c.pending = []string{begin}
+	c.pendingBegin = begin
 	c.tx = &transaction{ctx: ctx, conn: c}
 	return c.tx, nil
 }
 
-// QueryContext implements driver.QueryerContext. Where possible, it sends the query in one batch with the pending
-// statements, and with ROLLBACK if the context has that hint.
+// QueryContext implements driver.QueryerContext. It sends the query in one batch with a pending BEGIN, and with ROLLBACK
+// if the context has that hint.
 func (c *conn) QueryContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Rows, error) {
 	if c.tx != nil && pipehint.RollbackFollows(ctx) {
 		return c.queryAndRollBack(ctx, query, args)
 	}
-	if len(c.pending) == 0 {
-		return c.pgxConn.QueryContext(ctx, query, args)
+	if c.pendingBegin != "" {
+		return c.sendBatch(ctx, c.newBatch(query, args))
 	}
-	beginIsPending := c.isIdle()
-	known := c.executed[query]
-	canFollowSavepoint := known != nil && known.hasBatchableRows && c.canBatch(query, args)
-	if beginIsPending || canFollowSavepoint {
-		return c.queryBatch(ctx, c.newBatch(query, args), query)
-	}
-
-	if err := c.flush(ctx); err != nil {
-		return nil, err
-	}
-	described, err := c.describe(ctx, query, args)
-	if err != nil {
-		return nil, err
-	}
-	rows, err := c.pgxConn.QueryContext(ctx, query, args)
-	if err != nil {
-		return nil, err
-	}
-	described.hasBatchableRows = hasBatchableColumns(rows)
-	c.markExecuted(query, described)
-	return rows, nil
+	return c.pgxConn.QueryContext(ctx, query, args)
 }
 
 // queryAndRollBack runs the last query of a transaction that is about to be rolled back.
@@ -105,7 +85,7 @@ func (c *conn) queryAndRollBack(ctx context.Context, query string, args []driver
 	// If BEGIN has not been sent, the query can run as an implicit transaction. The exception is describe_exec, whose
 	// two steps a connection pooler could send to different servers.
 	if c.isIdle() && c.mode != pgx.QueryExecModeDescribeExec {
-		c.pending = nil
+		c.pendingBegin = ""
 		rows, err := c.pgxConn.QueryContext(ctx, query, args)
 		if err != nil {
 			return nil, c.handleError(err)
@@ -114,53 +94,21 @@ func (c *conn) queryAndRollBack(ctx context.Context, query string, args []driver
 	}
 	batch := c.newBatch(query, args)
 	batch.Queue("rollback")
-	return c.queryBatch(ctx, batch, query)
+	return c.sendBatch(ctx, batch)
 }
 
-// ExecContext implements driver.ExecerContext. A hint defers the statement until Commit, or until the next statement.
+// ExecContext implements driver.ExecerContext. A hint defers the statement until Commit.
 func (c *conn) ExecContext(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
-	if c.tx == nil {
-		return c.pgxConn.ExecContext(ctx, query, args)
+	if err := c.flush(ctx); err != nil {
+		return nil, err
 	}
-	if len(c.pending) == 0 && pipehint.CommitFollows(ctx) {
+	if c.tx != nil && pipehint.CommitFollows(ctx) {
 		// COMMIT cannot be sent yet: database/sql accepts statements on the transaction until Commit is called. One from
 		// a goroutine that outlived the handler would run after COMMIT, as a separate transaction.
 		c.tx.last = &statement{query: query, args: values(args)}
 		return driver.RowsAffected(1), nil
 	}
-	if !c.Conn().PgConn().IsBusy() && pipehint.WriteFollows(ctx) {
-		c.pending = append(c.pending, strings.Split(query, "; ")...)
-		return driver.RowsAffected(0), nil
-	}
-	if len(c.pending) == 0 {
-		return c.pgxConn.ExecContext(ctx, query, args)
-	}
-	return c.execAfterPending(ctx, query, args)
-}
-
-// execAfterPending executes the pending statements and then query, in one batch if possible.
-func (c *conn) execAfterPending(ctx context.Context, query string, args []driver.NamedValue) (driver.Result, error) {
-	if c.canBatch(query, args) {
-		rows, err := c.sendBatch(ctx, c.newBatch(query, args), query)
-		if err != nil {
-			return nil, err
-		}
-		return driver.RowsAffected(rows.affected), nil
-	}
-
-	if err := c.flush(ctx); err != nil {
-		return nil, err
-	}
-	described, err := c.describe(ctx, query, args)
-	if err != nil {
-		return nil, err
-	}
-	result, err := c.pgxConn.ExecContext(ctx, query, args)
-	if err != nil {
-		return nil, err
-	}
-	c.markExecuted(query, described)
-	return result, nil
+	return c.pgxConn.ExecContext(ctx, query, args)
 }
 
 // Prepare implements driver.Conn.
@@ -176,15 +124,15 @@ func (c *conn) PrepareContext(ctx context.Context, query string) (driver.Stmt, e
 	return c.pgxConn.PrepareContext(ctx, query)
 }
 
-// flush sends the pending statements in a round trip of their own.
+// flush sends a pending BEGIN in a round trip of its own.
 func (c *conn) flush(ctx context.Context) error {
-	if len(c.pending) == 0 {
+	if c.pendingBegin == "" {
 		return nil
 	}
-	if _, err := c.pgxConn.ExecContext(ctx, strings.Join(c.pending, "; "), nil); err != nil {
+	if _, err := c.pgxConn.ExecContext(ctx, c.pendingBegin, nil); err != nil {
 		return err
 	}
-	c.pending = nil
+	c.pendingBegin = ""
 	return nil
 }
 
@@ -193,9 +141,9 @@ func (c *conn) isIdle() bool { return c.Conn().PgConn().TxStatus() == 'I' }
 
 // handleError returns the error to report to database/sql for a non-nil err.
 //
-// If a cached statement no longer exists on the server, or its table has changed, pgx would keep using it. The
-// connection is then closed, and the pool opens a new one. If nothing was sent, the result is driver.ErrBadConn, which
-// also makes the pool replace the connection.
+// If a cached statement no longer exists on the server, or its table has changed, other cached statements are probably
+// stale too, and each would fail one delivery. The connection is then closed, and the pool opens a new one. If nothing was
+// sent, the result is driver.ErrBadConn, which also makes the pool replace the connection.
 func (c *conn) handleError(err error) error {
 	if isStaleStatement(err) {
 		c.discard()

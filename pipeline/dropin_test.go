@@ -40,7 +40,7 @@ func requireSame(t *testing.T, observe func(newDialector newDialector, dsn strin
 	}
 }
 
-// inHandlers runs use with a store's handle in three deliveries, because a statement is batched only after it has run once.
+// inHandlers runs use with a store's handle in three deliveries, because pgx prepares a statement in the first.
 func inHandlers(t *testing.T, db *gorm.DB, use func(store *gorm.DB)) {
 	t.Helper()
 	for event := range 3 {

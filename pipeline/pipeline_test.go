@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"reflect"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -119,20 +120,14 @@ func TestDeliveryAddsNoRoundTrips(t *testing.T) {
 				proxy, err := faultproxy.Start(pgconn.NetworkAddress(config.Host, config.Port))
 				must(t, err)
 				t.Cleanup(func() { _ = proxy.Close() })
-				proxy.Follow(func(statement string) faultproxy.Fault {
-					if statement != "-- ping" { // pgx pings a connection that was last taken from the pool over a second ago.
-						trips.Add(1)
-					}
-					return faultproxy.None
-				})
+				proxy.Follow(countInto(&trips))
 				config.Host = "127.0.0.1"
 				config.Port = proxy.Port()
 				config.TLSConfig = nil
 				config.Fallbacks = nil
 				config.DefaultQueryExecMode = mode
 			})
-			// count calls do three times, so that its statements are prepared and can be batched. It returns the round
-			// trips of the last call.
+			// count calls do three times, so that its statements are prepared. It returns the round trips of the last call.
 			count := func(do func(event string) error) (took int64) {
 				for range 3 {
 					before := trips.Load()
@@ -140,10 +135,6 @@ func TestDeliveryAddsNoRoundTrips(t *testing.T) {
 					took = trips.Load() - before
 				}
 				return took
-			}
-			writes := func(db *gorm.DB) error { // Create, update and delete an order.
-				o := order{EventID: "three writes"}
-				return errors.Join(db.Create(&o).Error, db.Model(&o).Update("event_id", "changed").Error, db.Delete(&o).Error)
 			}
 			handled := func(handler func(tx *gorm.DB) error) func(string) error {
 				return func(event string) error { _, err := idempotency.Do(db, "s", event, nil, handler); return err }
@@ -154,10 +145,6 @@ func TestDeliveryAddsNoRoundTrips(t *testing.T) {
 				"without a response": {count(handled(place)), baseline},
 				"with a response":    {count(func(event string) error { return deliver(db, event) }), baseline},
 				"a duplicate":        {count(func(string) error { return deliver(db, "the same") }), 1},
-				"writes of a store": {
-					count(handled(func(tx *gorm.DB) error { return writes(db.WithContext(tx.Statement.Context)) })),
-					count(handled(writes)),
-				},
 			} {
 				if trips[0] != trips[1] {
 					t.Errorf("%s: got %d round trips, want %d", name, trips[0], trips[1])
@@ -277,7 +264,7 @@ func TestStaleConnectionIsReplaced(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
 	for _, change := range []string{
-		"ALTER TABLE idempotency_keys ALTER response_status TYPE integer", "DEALLOCATE ALL", "the connection breaks",
+		"ALTER TABLE idempotency_keys ALTER response_status TYPE integer", "DEALLOCATE ALL", "DISCARD ALL", "the connection breaks",
 	} {
 		t.Run(change, func(t *testing.T) {
 			t.Parallel()
@@ -335,18 +322,14 @@ func begin(t *testing.T, pool *sql.DB) *sql.Tx {
 	return tx
 }
 
-// Pending statements are sent before any other. While they cannot be sent, nothing else runs, because it would be a
-// separate transaction. A savepoint that is still pending when its transaction ends does not carry over to the next.
-func TestPendingStatementsRunFirst(t *testing.T) {
+// A pending BEGIN is sent before any other statement. While it cannot be sent, nothing else runs, because it would be a
+// separate transaction. If it is still pending when its transaction ends, it does not carry over to the next statement.
+func TestPendingBeginRunsFirst(t *testing.T) {
 	t.Parallel()
 	db, pool := open(t, nil)
 	pool.SetMaxOpenConns(1)
 	const insert = "INSERT INTO orders (event_id) VALUES ('evt') RETURNING id"
 	execute := func(tx *sql.Tx) error { _, err := tx.Exec(insert); return err }
-	savepoint := func(tx *sql.Tx) error {
-		_, err := tx.ExecContext(pipehint.WithSavepoint(t.Context()), "SAVEPOINT one")
-		return err
-	}
 	for name, first := range map[string]func(*sql.Tx) error{
 		"executed": execute,
 		"queried":  func(tx *sql.Tx) error { return tx.QueryRow(insert).Scan(new(int64)) },
@@ -362,7 +345,6 @@ func TestPendingStatementsRunFirst(t *testing.T) {
 			}
 			return execute(tx)
 		},
-		"before a savepoint": func(tx *sql.Tx) error { return errors.Join(execute(tx), savepoint(tx)) },
 	} {
 		tx := begin(t, pool)
 		must(t, first(tx))
@@ -372,71 +354,35 @@ func TestPendingStatementsRunFirst(t *testing.T) {
 			t.Fatal(name)
 		}
 	}
-	tx := begin(t, pool)
-	must(t, errors.Join(execute(tx), savepoint(tx), tx.Commit()))
-	requireOrders(t, db, "evt", 1)
-	// While rows are being read, a savepoint fails immediately, because the write after it would find the connection
-	// busy.
-	tx = begin(t, pool)
-	must(t, execute(tx))
-	rows, err := tx.Query("SELECT generate_series(1, 10000)")
+	must(t, begin(t, pool).Rollback())
+	_, err := pool.Exec(insert)
 	must(t, err)
-	defer rows.Close()
-	if savepoint(tx) == nil {
-		t.Error("got no error for a savepoint on a busy connection, want one")
-	}
+	requireOrders(t, db, "evt", 1) // The pool discards a connection that has an open transaction.
 }
 
-// A statement that is batched with a savepoint returns the same values as with pgx's database/sql driver.
+// The types that the library's queries return have the same values in a batch as with pgx's database/sql driver.
 func TestBatchedRowsMatchPgx(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
 	inEachMode(t, func(t *testing.T, _ *gorm.DB, pool *sql.DB) {
-		pool.SetMaxOpenConns(2)
-		got := begin(t, pool)
-		want, err := pool.BeginTx(t.Context(), nil) // Without a hint, nothing is deferred.
-		must(t, err)
-		defer func() { _ = want.Rollback() }()
 		for _, value := range []string{
-			"true", "1::int2", "2::int4", "3::int8", "1.1::float4", "1.1::float8", "'NaN'::float8", "1.50::numeric", "1e30::numeric", "7::oid",
-			"'text'::text", "''::text", "'varying'::varchar(9)", "'c'::char(3)", "'6BA7B810-9DAD-11D1-80B4-00C04FD430C8'::uuid",
-			`'{"a": 1.0}'::json`, `'{"a": 1.0}'::jsonb`, "'null'::jsonb", "'\\x00ff'::bytea", "''::bytea",
-			"'2024-02-29'::date", "'infinity'::date", "'2024-02-29 12:00:00.000001'::timestamp", "'2024-02-29 12:00+00'::timestamptz",
-			"'-infinity'::timestamptz", "'12:00'::time", "'1 month 2 days 3 hours'::interval", "'{1,NULL}'::int8[]", "'{a,\"b c\"}'::text[]",
-			"'10.0.0.1'::inet", "'[1,5)'::int4range", "ROW(1, 'a')", "NULL::text", "NULL::int8", "NULL::uuid", "NULL::timestamptz", "NULL::bytea", "NULL",
+			"true", "1::int2", "2::int4", "3::int8", "'text'::text", "''::text", "'\\x00ff'::bytea", "''::bytea",
+			"NULL::int2", "NULL::text", "NULL::bytea", "NULL",
 		} {
-			for range 3 { // A statement is batched only after it has run once.
-				_, err := got.ExecContext(pipehint.WithSavepoint(t.Context()), "SAVEPOINT one")
-				must(t, err)
-				gotValue := describeReturning(t, got, value)
-				wantValue := describeReturning(t, want, value)
-				if gotValue != wantValue {
-					t.Errorf("%s: got %s, want %s", value, gotValue, wantValue)
-				}
+			var got, want any
+			must(t, pool.QueryRow("SELECT "+value).Scan(&want))
+			tx := begin(t, pool)
+			must(t, tx.QueryRow("SELECT "+value).Scan(&got))
+			must(t, tx.Rollback())
+			if !reflect.DeepEqual(got, want) {
+				t.Errorf("%s: got %#v, want %#v", value, got, want)
 			}
 		}
 	})
 }
 
-// describeReturning returns the value, type and column metadata of an expression in a RETURNING clause.
-func describeReturning(t *testing.T, tx *sql.Tx, value string) string {
-	t.Helper()
-	rows, err := tx.QueryContext(t.Context(), "INSERT INTO orders (event_id) VALUES ($1) RETURNING "+value, "evt")
-	must(t, err)
-	defer rows.Close()
-	types, err := rows.ColumnTypes()
-	must(t, err)
-	var got any
-	for rows.Next() {
-		must(t, rows.Scan(&got))
-	}
-	must(t, rows.Err())
-	return fmt.Sprintf("%T %#v in %+v", got, got, *types[0])
-}
-
 // A failed write through the application's own handle rolls back only itself, whether the server rejected it or never
-// received it. The exception is a statement that ran before and later fails to prepare: its savepoint does not exist
-// yet, so that delivery fails as a whole. The next delivery succeeds.
+// received it.
 func TestFailedWriteRollsBackToSavepoint(t *testing.T) {
 	t.Parallel()
 	testpg.Require(t)
@@ -444,7 +390,7 @@ func TestFailedWriteRollsBackToSavepoint(t *testing.T) {
 		must(t, db.Exec(`ALTER TABLE orders ADD UNIQUE (event_id)`).Error)
 		must(t, db.Exec(`CREATE TABLE optional (event_id text)`).Error)
 		const insert = "INSERT INTO orders (event_id) VALUES (?)"
-		for _, event := range []string{"first", "second", "third", "without a table", "last"} { // A statement is batched only after it has run once.
+		for _, event := range []string{"first", "second", "third", "without a table", "last"} {
 			if event == "without a table" {
 				must(t, db.Exec(`DROP TABLE optional`).Error)
 			}
@@ -470,14 +416,9 @@ func TestFailedWriteRollsBackToSavepoint(t *testing.T) {
 				must(t, idempotency.Respond(tx, http.StatusBadRequest, nil)) // Otherwise the failures would not commit.
 				return store.Create(&order{EventID: event + ", too"}).Error
 			})
-			orders := int64(1)
-			if err != nil && event == "without a table" {
-				orders = 0
-				err = nil
-			}
 			must(t, err)
-			requireOrders(t, db, event, orders)
-			requireOrders(t, db, event+", too", orders)
+			requireOrders(t, db, event, 1)
+			requireOrders(t, db, event+", too", 1)
 		}
 	})
 }

@@ -41,7 +41,6 @@ func (*singleRow) FieldDescriptions() []pgconn.FieldDescription {
 	return []pgconn.FieldDescription{{DataTypeOID: pgtype.TextOID}}
 }
 
-func (r *singleRow) RawValues() [][]byte         { return r.values }
-func (*singleRow) CommandTag() pgconn.CommandTag { return pgconn.CommandTag{} }
-func (*singleRow) Err() error                    { return nil }
-func (*singleRow) Close()                        {}
+func (r *singleRow) RawValues() [][]byte { return r.values }
+func (*singleRow) Err() error            { return nil }
+func (*singleRow) Close()                {}

@@ -90,6 +90,6 @@ func (t *transaction) Rollback() error {
 
 // detach clears the connection's transaction state.
 func (t *transaction) detach() {
-	t.conn.pending = nil
+	t.conn.pendingBegin = ""
 	t.conn.tx = nil
 }

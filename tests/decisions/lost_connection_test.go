@@ -78,8 +78,7 @@ func TestDecideWhereverAHandlerLosesItsConnection(t *testing.T) {
 						if strings.Contains(t.Name(), "/mysql/joined/") && name == "savepoint" {
 							want = idempotency.Retry
 						}
-						isSentWithWrite := isPipelined && name == "savepoint"
-						mayBeCausedByEvent := cut == write || cut == response || isSentWithWrite
+						mayBeCausedByEvent := cut == write || cut == response
 						if strings.Contains(t.Name(), "/postgres/") && mayBeCausedByEvent {
 							want = idempotency.Retry
 						}

@@ -97,7 +97,7 @@ func TestRoundTripsOfEachEntryPoint(t *testing.T) {
 		{name: "joined call", postgres: 6, pipelined: 6, mysql: 13, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
 			return db.Transaction(func(tx *gorm.DB) error { return fixture.ViaDo(tx, id, write) })
 		}},
-		{name: "three writes of a store that joins", postgres: 9, pipelined: 5, mysql: 11, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+		{name: "three writes of a store that joins", postgres: 9, pipelined: 8, mysql: 11, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
 			return fixture.ViaDo(db, id, func(tx *gorm.DB) error {
 				store := db.WithContext(tx.Statement.Context)
 				return errors.Join(write(store), write(store), write(store))

@@ -59,13 +59,9 @@ var deviceQueries = map[string]func(db *gorm.DB, devices *[]device) error{
 		return err
 	},
 	"RETURNING a few columns": func(db *gorm.DB, devices *[]device) error {
-		for range 2 { // A pipelined connection batches a statement that it has seen before.
-			if err := db.Raw("UPDATE devices SET name = name WHERE id > ? RETURNING id, serial, limits", 0).Scan(devices).Error; err != nil {
-				return err
-			}
-		}
+		err := db.Raw("UPDATE devices SET name = name WHERE id > ? RETURNING id, serial, limits", 0).Scan(devices).Error
 		slices.SortFunc(*devices, func(a, b device) int { return a.ID - b.ID })
-		return nil
+		return err
 	},
 	"statements in the loop": func(db *gorm.DB, devices *[]device) error {
 		rows, err := db.Model(&device{}).Order("id").Rows()
