@@ -41,7 +41,6 @@ const (
 	claimHint hintKind = iota
 	commitHint
 	rollbackHint
-	savepointHint
 )
 
 // hintContext carries a hint for one call. The hint can be consumed only once, because loggers and tracers also receive
@@ -76,8 +75,8 @@ func consume(ctx context.Context, kind hintKind) bool {
 	return hint.consumed.CompareAndSwap(false, true)
 }
 
-// WithClaim is the hint for a BeginTx that is immediately followed by a statement. The driver may defer BEGIN until
-// then.
+// WithClaim is the hint for a BeginTx that is immediately followed by one of the library's statements. The driver may
+// defer BEGIN until then.
 func WithClaim(ctx context.Context) context.Context { return withHint(ctx, claimHint) }
 
 // ClaimFollows consumes the hint of WithClaim, and reports whether there was one.
@@ -97,10 +96,3 @@ func WithRollback(ctx context.Context) context.Context { return withHint(ctx, ro
 
 // RollbackFollows consumes the hint of WithRollback, and reports whether there was one.
 func RollbackFollows(ctx context.Context) bool { return consume(ctx, rollbackHint) }
-
-// WithSavepoint is the hint for an ExecContext of savepoint statements, separated by "; ", that is immediately followed
-// by a write. The driver may defer them, but must send them before whatever comes next on the connection.
-func WithSavepoint(ctx context.Context) context.Context { return withHint(ctx, savepointHint) }
-
-// WriteFollows consumes the hint of WithSavepoint, and reports whether there was one.
-func WriteFollows(ctx context.Context) bool { return consume(ctx, savepointHint) }
