@@ -44,6 +44,8 @@ func missesBatches(tracer pgx.QueryTracer) bool {
 	return tracer != nil && !tracesBatches
 }
 
+func (c *conn) followsHints() bool { return !c.tracerMissesBatches }
+
 // pgxConn is an alias for embedding. A field named Conn would hide the method Conn, which callers of sql.Conn.Raw use.
 type pgxConn = stdlib.Conn
 
@@ -59,7 +61,7 @@ var beginStatements = map[sql.IsolationLevel]string{
 // BeginTx implements driver.ConnBeginTx. If a claim follows, it defers BEGIN until the first statement.
 func (c *conn) BeginTx(ctx context.Context, opts driver.TxOptions) (driver.Tx, error) {
 	begin, supported := beginStatements[sql.IsolationLevel(opts.Isolation)]
-	deferBegin := supported && !opts.ReadOnly && !c.tracerMissesBatches && pipehint.ClaimFollows(ctx)
+	deferBegin := supported && !opts.ReadOnly && c.followsHints() && pipehint.ClaimFollows(ctx)
 	if !deferBegin {
 		return c.pgxConn.BeginTx(ctx, opts)
 	}

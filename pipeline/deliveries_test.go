@@ -65,9 +65,25 @@ func viaPgxpool(t *testing.T, with constructors, dsn string) gorm.Dialector {
 	return with.newDialector(postgres.Config{Conn: pool})
 }
 
+func viaQueryTracer(_ *testing.T, with constructors, dsn string) gorm.Dialector {
+	trace := stdlib.OptionBeforeConnect(func(_ context.Context, config *pgx.ConnConfig) error {
+		config.Tracer = &insertCounter{}
+		return nil
+	})
+	return with.newDialector(postgres.Config{DSN: dsn, OptionOpenDB: []stdlib.OptionOpenDB{trace}})
+}
+
 func viaResetSession(_ *testing.T, with constructors, dsn string) gorm.Dialector {
 	forget := stdlib.OptionResetSession(func(ctx context.Context, conn *pgx.Conn) error { return conn.DeallocateAll(ctx) })
 	return with.newDialector(postgres.Config{DSN: dsn, OptionOpenDB: []stdlib.OptionOpenDB{forget}})
+}
+
+func viaWrappedConns(t *testing.T, with constructors, dsn string) gorm.Dialector {
+	t.Helper()
+	config, err := pgx.ParseConfig(dsn)
+	must(t, err)
+	connector := fakeConnector{Connector: stdlib.GetConnector(*config), driver: stdlib.GetDefaultDriver(), wrapConns: true}
+	return with.newDialector(postgres.Config{Conn: with.openDB(connector)})
 }
 
 // setups has each query mode, and each way to open a pool.
@@ -78,15 +94,17 @@ var setups = map[string]struct {
 	// starvesCache means that pgx must prepare BEGIN and COMMIT again and again, which can take more round trips.
 	starvesCache bool
 }{
-	"cache_statement":         {open: viaDSN},
-	"cache_describe":          {open: viaDSN, parameters: "&default_query_exec_mode=cache_describe"},
-	"describe_exec":           {open: viaDriverName, parameters: "&default_query_exec_mode=describe_exec"},
-	"exec":                    {open: viaConnector, parameters: "&default_query_exec_mode=exec"},
-	"simple_protocol":         {open: viaDSN, parameters: "&default_query_exec_mode=simple_protocol"},
-	"a small statement cache": {open: viaDSN, parameters: "&statement_cache_capacity=3", starvesCache: true},
-	"DeallocateAll":           {open: viaResetSession, starvesCache: true},
-	"GetConnector2":           {open: viaConnector2},
-	"pgxpool":                 {open: viaPgxpool},
+	"cache_statement":          {open: viaDSN},
+	"cache_describe":           {open: viaDSN, parameters: "&default_query_exec_mode=cache_describe"},
+	"describe_exec":            {open: viaDriverName, parameters: "&default_query_exec_mode=describe_exec"},
+	"exec":                     {open: viaConnector, parameters: "&default_query_exec_mode=exec"},
+	"simple_protocol":          {open: viaDSN, parameters: "&default_query_exec_mode=simple_protocol"},
+	"a small statement cache":  {open: viaDSN, parameters: "&statement_cache_capacity=3", starvesCache: true},
+	"DeallocateAll":            {open: viaResetSession, starvesCache: true},
+	"GetConnector2":            {open: viaConnector2},
+	"pgxpool":                  {open: viaPgxpool},
+	"a tracer without batches": {open: viaQueryTracer},
+	"wrapped connections":      {open: viaWrappedConns},
 }
 
 // application has one connection to a new database, and records its steps.

@@ -466,12 +466,18 @@ func TestOtherPools(t *testing.T) {
 			return raw.(interface{ Conn() *pgx.Conn }).Conn().Ping(t.Context()) // This works as on a plain pgx pool.
 		}))
 		must(t, single.Close())
-		must(t, deliver(db, name))
-		must(t, deliver(db, name))
+		deliverOrder := func() error {
+			if name == "dropped hints" {
+				defer pipehint.Register(pool)() // A pool counts as pipelining until it has opened its first connection.
+			}
+			return deliver(db, name)
+		}
+		must(t, deliverOrder())
+		must(t, deliverOrder())
 		requireOrders(t, db, name, 1)
 		must(t, db.Exec(`ALTER TABLE orders ADD CONSTRAINT once UNIQUE (event_id) DEFERRABLE INITIALLY DEFERRED`).Error)
 		must(t, db.Exec(`DELETE FROM idempotency_keys`).Error)
-		if deliver(db, name) == nil {
+		if deliverOrder() == nil {
 			t.Errorf("%s: got no error, want the commit to fail", name)
 		}
 		must(t, db.Exec(`ALTER TABLE orders DROP CONSTRAINT once`).Error)
