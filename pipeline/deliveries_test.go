@@ -259,6 +259,8 @@ func TestSameDeliveriesWithEachKindOfWrite(t *testing.T) {
 		app.recordWrite("a query without arguments", querying("UPDATE orders SET event_id = 'again' WHERE id = 1 RETURNING *"))
 		app.recordWrite("two statements", executing("DELETE FROM orders WHERE id = 0; DELETE FROM orders WHERE id = 2"))
 		app.recordWrite("COPY", executing("COPY orders TO STDOUT"))
+		// With the simple protocol, pgx then rejects the statement that stores the response.
+		app.recordWrite("another encoding", executing("SET LOCAL client_encoding = 'LATIN1'"))
 		app.record("the orders", func() any { return querying("SELECT * FROM orders ORDER BY id")(app.db) })
 	})
 }

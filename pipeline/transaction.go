@@ -56,7 +56,20 @@ func (t *transaction) sendCommit() (pgconn.CommandTag, error) {
 	batch.Queue("commit")
 	results := pgxConn.SendBatch(t.ctx, batch)
 	tag, err := readCommit(results)
-	return tag, t.conn.closeBatch(results, err)
+	err = t.conn.closeBatch(results, err)
+	if err != nil && t.wasNotSent(err) {
+		err = fmt.Errorf("%w: %w", pipehint.ErrLastStatement, err)
+	}
+	return tag, err
+}
+
+// wasNotSent reports whether pgx has rejected a batch without sending it, as when it cannot encode an argument. The
+// transaction is then still open, which proves that COMMIT has not run.
+func (t *transaction) wasNotSent(err error) bool {
+	const inTransaction = 'T'
+	_, fromServer := errors.AsType[*pgconn.PgError](err)
+	pgConn := t.conn.Conn().PgConn()
+	return !fromServer && !pgConn.IsClosed() && pgConn.TxStatus() == inTransaction
 }
 
 // readCommit reads the results of the last statement and of COMMIT.
