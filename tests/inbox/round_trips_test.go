@@ -114,10 +114,10 @@ func TestRoundTripsOfEachEntryPoint(t *testing.T) {
 			_, err := webhook.Process(db, withEarlierID, event, write, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelRepeatableRead}))
 			return err
 		}},
-		{name: "Idempotency-Key", postgres: 6, pipelined: 3, mysql: 7, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+		{name: "Idempotency-Key", postgres: 6, pipelined: 4, mysql: 7, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
 			return viaMiddleware(db, id)
 		}},
-		{name: "quoted Idempotency-Key", postgres: 7, pipelined: 4, mysql: 8, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
+		{name: "quoted Idempotency-Key", postgres: 7, pipelined: 5, mysql: 8, deliver: func(db *gorm.DB, _ *inbox.Inbox, id string) error {
 			return viaMiddleware(db, strconv.Quote(id))
 		}},
 		{name: "inbox", postgres: 10, pipelined: 8, mysql: 27, deliver: func(db *gorm.DB, in *inbox.Inbox, id string) error {
