@@ -23,7 +23,7 @@ func TestRouterSuite(t *testing.T) {
 
 func TestErrorHandlerCannotDiscardAWriteSilently(t *testing.T) {
 	t.Parallel()
-	routersuite.RunErrorHandler(t, start)
+	routersuite.RunErrorHandler(t, start, routersuite.ChecksStatus)
 }
 
 func start(t *testing.T, app routersuite.App) string {

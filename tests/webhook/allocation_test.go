@@ -98,7 +98,8 @@ func TestIdempotencyKeyDoesNotKeepTheSQLOfWrites(t *testing.T) {
 	t.Run("sqlite", func(t *testing.T) {
 		const writes = 200
 		padding := strings.Repeat("x", 100_000)
-		respondAfter(t, open(t), func(db *gorm.DB) error {
+		db := open(t)
+		statusBehind(byKey(db), writeThen(t, db, func(db *gorm.DB) error {
 			before := memoryAfterGC()
 			for i := range writes {
 				if err := db.Exec("INSERT INTO payments (id) VALUES (?) /*"+padding+"*/", i).Error; err != nil {
@@ -110,7 +111,7 @@ func TestIdempotencyKeyDoesNotKeepTheSQLOfWrites(t *testing.T) {
 				t.Errorf("got %d bytes kept for each write of %d, want at most 10000", perWrite, len(padding))
 			}
 			return nil
-		}, withStatus(http.StatusCreated))
+		}, withStatus(http.StatusCreated)))
 	})
 }
 
@@ -133,7 +134,7 @@ func TestRollbacksBehindIdempotencyKeyAllocateLinearly(t *testing.T) {
 		}
 		db := open(t)
 		before := memoryAfterGC()
-		respondAfter(t, db, func(db *gorm.DB) error { return db.Transaction(importRows) }, withStatus(http.StatusCreated))
+		statusBehind(byKey(db), writeThen(t, db, func(db *gorm.DB) error { return db.Transaction(importRows) }, withStatus(http.StatusCreated)))
 		return (memoryAfterGC().TotalAlloc - before.TotalAlloc) / uint64(rows)
 	}
 	t.Run("sqlite", func(t *testing.T) {
