@@ -56,8 +56,8 @@ func TestEventIDCommitsOnly2xx(t *testing.T) {
 			{body: `{"id":1,"status":204,"attempt":1}`, status: 204, runs: 1},
 			{body: `{"id":1,"status":204,"attempt":2}`, status: 204, replayed: "true", runs: 1},
 			{body: `{"id":1,"status":200,"attempt":3}`, status: 422, runs: 1},
-			{body: `{"id":2,"status":404}`, status: 404, runs: 2},
-			{body: `{"id":2,"status":404}`, status: 404, runs: 3},
+			{body: `{"id":2,"status":404}`, status: 500, runs: 2}, // The 404 would discard a write.
+			{body: `{"id":2,"status":404}`, status: 500, runs: 3},
 			{body: `{"id":3,"status":302}`, status: 302, runs: 4},
 			{body: `{"id":4,"status":0}`, status: 0, runs: 5},
 			{body: `{"id":4,"status":0}`, status: 0, runs: 6},
