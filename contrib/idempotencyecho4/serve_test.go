@@ -1,6 +1,7 @@
 package idempotencyecho4_test
 
 import (
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"testing"
@@ -35,6 +36,21 @@ func TestReusedContextIsLeftAlone(t *testing.T) {
 		var keys int64
 		if err := db.Model(&idempotency.IdempotencyKey{}).Count(&keys).Error; err != nil || keys != 0 {
 			t.Errorf("got %d keys and error %v, want a rollback", keys, err)
+		}
+	})
+}
+
+// The method Unwrap of this error panics.
+func TestErrorThatHoldsANilPointerIsPassedOn(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		protect := idempotencyecho4.IdempotencyKey(routersuite.Open(t, idempotency.Config{}), func(echo.Context) string { return "customer-1" })
+		request := httptest.NewRequest(http.MethodPost, "/", http.NoBody)
+		request.Header.Set("Idempotency-Key", "1")
+		var failure error = (*net.OpError)(nil)
+		err := protect(func(echo.Context) error { return failure })(echo.New().NewContext(request, httptest.NewRecorder()))
+		if err != failure { //nolint:errorlint // The error handler must receive the same value.
+			t.Errorf("got %#v, want the handler's error", err)
 		}
 	})
 }
