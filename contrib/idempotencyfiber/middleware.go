@@ -9,8 +9,8 @@
 // response before the commit.
 //
 // If the handler returns an error, its writes roll back, and the error reaches Fiber's error handler. Unless the handler
-// has set a status of 400 or above, its response is discarded, and the status defaults to 500. Read the
-// [rules for every router], and the [README].
+// has set a status of 400 or above, its response is discarded, and the status defaults to 500. After a write, that
+// error handler may receive only the error's text. Read the [rules for every router], and the [README].
 //
 // The package imports only Fiber, GORM, the standard library, and the packages idempotency, webhook and verdict.
 //

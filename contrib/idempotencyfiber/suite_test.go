@@ -27,6 +27,11 @@ func TestRouterSuiteWithStreamedRequests(t *testing.T) {
 	routersuite.Run(t, routerWith(fiber.Config{StreamRequestBody: true, DisablePreParseMultipartForm: true}))
 }
 
+func TestErrorHandlerCannotDiscardAWriteSilently(t *testing.T) {
+	t.Parallel()
+	routersuite.RunErrorHandler(t, routerWith(fiber.Config{}), routersuite.HidesError)
+}
+
 func routerWith(config fiber.Config) routersuite.Router {
 	return func(t *testing.T, app routersuite.App) string { return start(t, config, app) }
 }

@@ -4,8 +4,8 @@
 // # Status codes
 //
 // The client receives a handler's error unchanged, with two exceptions. An error without a status becomes Unavailable if a
-// transient database failure caused it. A client error, such as InvalidArgument or PermissionDenied, becomes Internal if
-// its rollback discards a write, such as a count of wrong PINs. Aborted and Canceled are not client errors.
+// transient database failure caused it. [After a write], a client error, such as InvalidArgument or PermissionDenied, becomes
+// Internal, and an error without a status keeps only its text. Aborted and Canceled are not client errors.
 //
 // The interceptor's own errors have these codes:
 //
@@ -26,6 +26,7 @@
 //
 // The package may import gRPC, protobuf, GORM, the library's public API, and its packages verdict, txscope and logline.
 //
+// [After a write]: https://github.com/gorm-idempotency/idempotency/blob/main/docs/http-middleware.md#denials-after-a-write
 // [README]: https://github.com/gorm-idempotency/idempotency/blob/main/contrib/idempotencygrpc/README.md
 package idempotencygrpc
 
