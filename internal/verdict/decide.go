@@ -53,8 +53,9 @@ func hasInvalidSource(err error) (invalid bool) {
 	return invalid
 }
 
-// permanentErrors are caused by the event or its response, rather than by the program or the database.
-var permanentErrors = []error{ErrPermanent, ErrDigestMismatch, ErrInvalidKey, ErrInvalidResponse, store.ErrResponseTooLarge, ErrUndecodable}
+// permanentErrors are caused by the event or its stored row. A response that cannot be stored is not among them, because a fix of
+// the program recovers its event.
+var permanentErrors = []error{ErrPermanent, ErrDigestMismatch, ErrInvalidKey, ErrUndecodable}
 
 // Retryable implements idempotency.Retryable. An unknown outcome takes precedence over any permanent error in the chain.
 func Retryable(err error) bool {

@@ -72,6 +72,46 @@ func TestDecideOnAHandlersError(t *testing.T) {
 	})
 }
 
+type card struct {
+	Token string `json:"-"`
+}
+
+func returnCard(db *gorm.DB, id string, value card, opts ...idempotency.Option) error {
+	_, _, err := idempotency.DoValue(db, "cards", id, nil, func(*gorm.DB) (card, error) { return value, nil }, opts...)
+	return err
+}
+
+func TestResponseThatCannotBeStoredIsRetried(t *testing.T) {
+	t.Parallel()
+	eachConsumer(t, func(t *testing.T, enter fixture.EntryPoint) {
+		db := fixture.OpenDB(t, fixture.DBOptions{Config: idempotency.Config{MaxResponseBytes: 100}})
+		for id, handler := range map[string]func(*gorm.DB) error{
+			"lost field":    func(tx *gorm.DB) error { return returnCard(tx, "e", card{Token: "token"}) },
+			"unmarshalable": fixture.RespondJSON(func() {}),
+			"too large":     fixture.RespondJSON(strings.Repeat("x", 100)),
+		} {
+			fixture.AssertDecision(t, enter(db, id, handler), idempotency.Retry)
+		}
+	})
+}
+
+func TestFixedValueRecordsTheCharge(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		charges := make(map[string]bool)
+		charge := idempotency.WithBefore(func(_ context.Context, key string) error {
+			charges[key] = true
+			return nil
+		})
+		fixture.AssertDecision(t, returnCard(db, "e", card{Token: "token"}, charge), idempotency.Retry)
+		fixture.AssertDecision(t, returnCard(db, "e", card{}, charge), idempotency.Ack)
+		if len(charges) != 1 {
+			t.Errorf("got %d charges, want 1", len(charges))
+		}
+	})
+}
+
 func TestDecidePausesUntilTheProgramOrTheTableIsFixed(t *testing.T) {
 	t.Parallel()
 	eachConsumer(t, func(t *testing.T, enter fixture.EntryPoint) {

@@ -22,12 +22,12 @@ func TestRetryable(t *testing.T) {
 	for want, all := range map[bool][]error{
 		false: {
 			nil, idempotency.ErrDigestMismatch, &idempotency.DigestMismatchError{}, idempotency.ErrInvalidKey, &idempotency.InvalidKeyError{},
-			idempotency.ErrInvalidResponse, idempotency.ErrResponseTooLarge,
 		},
 		true: {
 			errors.New("the handler's"), context.Canceled, context.DeadlineExceeded, idempotency.ErrInFlight, idempotency.ErrOutcomeUnknown,
 			idempotency.ErrSchema, idempotency.ErrInvalidConfig, &idempotency.ConfigError{}, idempotency.ErrRefused, &idempotency.RefusedError{},
 			idempotency.ErrAlreadyResponded, idempotency.ErrReentrant, idempotency.ErrNoScope, idempotency.ErrNotRegistered, idempotency.ErrUnsupported,
+			idempotency.ErrInvalidResponse, idempotency.ErrResponseTooLarge,
 		},
 	} {
 		for _, err := range all {

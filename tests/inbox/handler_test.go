@@ -478,3 +478,21 @@ func TestIgnoredDeadlineCountsAsAnAttempt(t *testing.T) {
 		a.requireOrders()
 	}, testdb.Server)
 }
+
+func TestMessageWhoseResponseCannotBeStoredIsRetried(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		var body any = func() {}
+		a.Handle(jobs, func(tx *gorm.DB, m inbox.Message) error {
+			return errors.Join(storeMessage(tx, m), idempotency.Respond(tx, 200, body))
+		})
+		a.add("a")
+		a.runOnce()
+		a.requireCounts(1, 0)
+
+		body = "fixed"
+		a.drain()
+		a.requireOrders("a")
+	})
+}
