@@ -1,12 +1,15 @@
 package exactjson_test
 
 import (
+	"crypto/rand"
 	"database/sql"
 	"encoding/json"
 	"errors"
+	"maps"
 	"math/big"
 	"net/netip"
 	"net/url"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -24,11 +27,11 @@ const preserved = "nothing"
 func lostOf[T any](t testing.TB, original T) string {
 	t.Helper()
 	var decoded T
-	text, err := json.Marshal(original)
+	text, err := exactjson.Marshal(original)
 	if err := errors.Join(err, exactjson.Unmarshal(text, &decoded)); err != nil {
 		t.Fatal(err)
 	}
-	if path, lost := exactjson.Lost(&original, &decoded); lost {
+	if path, loss := exactjson.Lost(&original, &decoded); loss != nil {
 		return path
 	}
 	return preserved
@@ -51,7 +54,7 @@ type oneWay money
 
 func (m oneWay) MarshalJSON() ([]byte, error) { return json.Marshal(map[string]int{"cents": m.cents}) }
 
-// byPointer is encoded as a plain struct unless it is addressable.
+// byPointer has methods that json.Marshal calls only if it is addressable.
 type byPointer money
 
 func (m *byPointer) MarshalJSON() ([]byte, error) { return []byte(strconv.Itoa(m.cents)), nil }
@@ -90,6 +93,84 @@ func (t *tree) UnmarshalJSON(text []byte) error {
 	return err
 }
 
+// jsonMap rounds numbers, like the JSONMap of gorm.io/datatypes.
+type jsonMap map[string]any
+
+func (m jsonMap) MarshalJSON() ([]byte, error) { return json.Marshal(map[string]any(m)) }
+
+func (m *jsonMap) UnmarshalJSON(text []byte) error { return json.Unmarshal(text, (*map[string]any)(m)) }
+
+// renamed cannot decode the JSON that it has if it is not addressable.
+type renamed struct {
+	ID       int
+	Currency string
+}
+
+type renamedJSON struct {
+	ID       int
+	Currency string `json:"currency_code"`
+}
+
+func (r *renamed) MarshalJSON() ([]byte, error) { return json.Marshal(renamedJSON(*r)) }
+
+func (r *renamed) UnmarshalJSON(text []byte) error { return json.Unmarshal(text, (*renamedJSON)(r)) }
+
+// account keeps its password only if it is not addressable.
+type account struct {
+	Password string
+	ClosedAt time.Time
+}
+
+func (a *account) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]time.Time{"ClosedAt": a.ClosedAt})
+}
+
+func (a *account) UnmarshalJSON(text []byte) error {
+	type plain account
+	return json.Unmarshal(text, (*plain)(a))
+}
+
+// unstable has other JSON each time, and decodes its time into another zone.
+type unstable struct {
+	Tags map[string]bool
+	At   time.Time
+}
+
+type unstableJSON struct {
+	Nonce string
+	Tags  []string
+	At    time.Time
+}
+
+func (u unstable) MarshalJSON() ([]byte, error) {
+	return json.Marshal(unstableJSON{Nonce: rand.Text(), Tags: slices.Collect(maps.Keys(u.Tags)), At: u.At})
+}
+
+func (u *unstable) UnmarshalJSON(text []byte) error {
+	var decoded unstableJSON
+	err := json.Unmarshal(text, &decoded)
+	*u = unstable{Tags: make(map[string]bool), At: decoded.At.UTC()}
+	for _, tag := range decoded.Tags {
+		u.Tags[tag] = true
+	}
+	return err
+}
+
+// wallClock has a format with neither a zone nor fractions of a second.
+type wallClock struct{ time.Time }
+
+func (c wallClock) MarshalJSON() ([]byte, error) { return json.Marshal(c.Format(time.DateTime)) }
+
+func (c *wallClock) UnmarshalJSON(text []byte) (err error) {
+	c.Time, err = time.ParseInLocation(strconv.Quote(time.DateTime), string(text), east)
+	return err
+}
+
+// oneWayByPointer is encoded as an empty object unless it is addressable.
+type oneWayByPointer money
+
+func (m *oneWayByPointer) MarshalJSON() ([]byte, error) { return json.Marshal(m.cents) }
+
 func TestLostNamesTheField(t *testing.T) {
 	t.Parallel()
 	type left struct{ ID int }
@@ -115,7 +196,11 @@ func TestLostNamesTheField(t *testing.T) {
 		{lostOf(t, map[string]any{"ann": []any{money{7}}}), "[][].cents"},
 		{lostOf[any](t, errors.New("declined")), ".s"},
 		{lostOf(t, oneWay{7}), ".cents"},
-		{lostOf(t, box[byPointer]{byPointer{7}}), ".V"},
+		{lostOf(t, box[any]{oneWayByPointer{7}}), ".V.cents"},
+		{lostOf(t, box[jsonMap]{jsonMap{"id": int64(1541815603606036481)}}), ".V"},
+		{lostOf(t, box[jsonMap]{jsonMap{"amount": json.Number("1.123456789012345678")}}), ".V"},
+		{lostOf(t, box[renamed]{renamed{ID: 7, Currency: "EUR"}}), ".V"},
+		{lostOf(t, box[*account]{&account{ClosedAt: time.Time{}.In(east)}}), ".V"},
 		{lostOf(t, generated{7}), ".ID"},
 		{lostOf(t, ambiguous{left: left{7}}), ".left.ID"},
 		{lostOf(t, promoted{Time: time.Now(), Amount: 7}), ".Amount"},
@@ -162,6 +247,13 @@ func TestEqualValuesLoseNothing(t *testing.T) {
 		lostOf(t, box[[]byte]{[]byte("\xff")}),
 		lostOf(t, box[float32]{0.1}),
 		lostOf(t, &byPointer{7}),
+		lostOf(t, box[byPointer]{byPointer{7}}),
+		lostOf(t, &renamed{ID: 7, Currency: "EUR"}),
+		lostOf(t, account{Password: "secret", ClosedAt: now}),
+		lostOf(t, jsonMap{"int": 7, "price": json.Number("1.50"), "large": json.Number("1e18"), "time": now, "model": gorm.Model{ID: 7}}),
+		lostOf(t, unstable{Tags: map[string]bool{"a": true, "b": true, "c": true}, At: now.In(time.FixedZone("", 3600))}),
+		lostOf(t, wallClock{now.In(east)}),
+		lostOf(t, wallClock{time.Time{}.In(east)}),
 		lostOf(t, &guarded{Count: 7}),
 		lostOf(t, root),
 		lostOf(t, map[string]any{
@@ -185,14 +277,14 @@ func BenchmarkLost(b *testing.B) {
 		var decoded []gorm.Model
 		b.Run("JSON of "+strconv.Itoa(count), func(b *testing.B) {
 			for b.Loop() {
-				text, _ := json.Marshal(original)
+				text, _ := exactjson.Marshal(original)
 				decoded = nil
 				_ = exactjson.Unmarshal(text, &decoded)
 			}
 		})
 		b.Run("check of "+strconv.Itoa(count), func(b *testing.B) {
 			for b.Loop() {
-				exactjson.Lost(&original, &decoded)
+				_, _ = exactjson.Lost(&original, &decoded)
 			}
 		})
 	}

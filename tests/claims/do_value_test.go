@@ -108,6 +108,124 @@ func TestDoValueReturnsAModelAsGORMHasReadIt(t *testing.T) {
 	})
 }
 
+// shipment has unset and historical times, whose offsets in most zones have seconds.
+type shipment struct {
+	ID        int64
+	ShippedAt time.Time
+	PaidAt    *time.Time
+	SignedAt  sql.NullTime
+	DeletedAt gorm.DeletedAt
+}
+
+// inZone has the effect of a driver that returns times in the zone of a process outside UTC.
+func (s shipment) inZone(zone *time.Location) shipment {
+	s.ShippedAt = s.ShippedAt.In(zone)
+	s.PaidAt = new(s.PaidAt.In(zone))
+	s.SignedAt.Time = s.SignedAt.Time.In(zone)
+	s.DeletedAt.Time = s.DeletedAt.Time.In(zone)
+	return s
+}
+
+func TestTimesKeepTheirInstantInEveryZone(t *testing.T) {
+	t.Parallel()
+	zones := []*time.Location{time.UTC, time.FixedZone("Shanghai", 8*3600+5*60+43), time.FixedZone("New York", -(4*3600 + 56*60 + 2))}
+	longAgo := time.Date(1880, 1, 1, 0, 0, 0, 0, time.UTC)
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		for _, zone := range zones {
+			returned := shipment{
+				PaidAt:    &time.Time{},
+				SignedAt:  sql.NullTime{Time: longAgo, Valid: true},
+				DeletedAt: gorm.DeletedAt{Time: longAgo, Valid: true},
+			}.inZone(zone)
+			requireInstants := func(got shipment) {
+				t.Helper()
+				if !got.ShippedAt.IsZero() || !got.PaidAt.IsZero() || !got.SignedAt.Time.Equal(longAgo) || !got.DeletedAt.Time.Equal(longAgo) {
+					t.Errorf("%v: got %+v, want %+v", zone, got, returned)
+				}
+			}
+			for range 2 {
+				value, _, err := idempotency.DoValue(db, "value", zone.String(), nil, func(*gorm.DB) (shipment, error) { return returned, nil })
+				fixture.RequireNoError(t, err)
+				requireInstants(value)
+
+				result, err := idempotency.Do(db, "response", zone.String(), nil, fixture.RespondJSON(returned))
+				fixture.RequireNoError(t, err)
+				var decoded shipment
+				fixture.RequireNoError(t, result.Decode(&decoded))
+				requireInstants(decoded)
+			}
+		}
+	})
+}
+
+// cart has both JSON methods on its pointer.
+type cart struct {
+	Currency string
+	total    int
+}
+
+type cartJSON struct {
+	Currency string
+	Total    int
+}
+
+func (c *cart) MarshalJSON() ([]byte, error) {
+	return json.Marshal(cartJSON{Currency: c.Currency, Total: c.total})
+}
+
+func (c *cart) UnmarshalJSON(text []byte) error {
+	var decoded cartJSON
+	err := json.Unmarshal(text, &decoded)
+	*c = cart{Currency: decoded.Currency, total: decoded.Total}
+	return err
+}
+
+func TestValueWithMethodsOnItsPointerKeepsItsUnexportedFields(t *testing.T) {
+	t.Parallel()
+	const body = `{"Currency":"EUR","Total":995}`
+	full := cart{Currency: "EUR", total: 995}
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		deliverValueTwice(t, db, "value", full, full, body)
+		deliverValueTwice(t, db, "map", map[string]cart{"a": full}, map[string]cart{"a": full}, `{"a":`+body+`}`)
+		deliverValueTwice[any](t, db, "any", full, map[string]any{"Currency": "EUR", "Total": 995.0}, body)
+
+		result, err := idempotency.Do(db, "s", "e", nil, fixture.RespondJSON(full))
+		if err != nil || string(result.Body) != body {
+			t.Errorf("Respond: got %+v, %v; want the body %s", result, err, body)
+		}
+	})
+}
+
+// jsonMap decodes itself with package json, like the JSONMap of gorm.io/datatypes.
+type jsonMap map[string]any
+
+func (m jsonMap) MarshalJSON() ([]byte, error) { return json.Marshal(map[string]any(m)) }
+
+func (m *jsonMap) UnmarshalJSON(text []byte) error { return json.Unmarshal(text, (*map[string]any)(m)) }
+
+func TestDoValueRejectsANumberThatItsTypeWouldRound(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		requireValueRejected(t, db, jsonMap{"SECRET": json.Number("1541815603606036481")}, nil, idempotency.ErrInvalidResponse)
+		deliverValueTwice(t, db, "exact", jsonMap{"id": 7, "price": json.Number("1.50")}, jsonMap{"id": 7.0, "price": 1.5}, `{"id":7,"price":1.50}`)
+	})
+}
+
+func TestDoValueExplainsInvalidUTF8(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := fixture.OpenDB(t, fixture.DBOptions{})
+		_, _, err := idempotency.DoValue(db, "s", "e", nil, func(*gorm.DB) (receipt, error) { return receipt{Order: "żółw"[:3]}, nil })
+		fixture.RequireError(t, err, idempotency.ErrInvalidResponse)
+		for _, want := range []string{"(claims.receipt).Order", "UTF-8", "strings.ToValidUTF8"} {
+			fixture.AssertMentions(t, err, want)
+		}
+	})
+}
+
 // A value that cannot be stored, or cannot be decoded for a duplicate, is rejected before anything is committed. With
 // any error DoValue returns the zero value, whatever the handler returned.
 func TestDoValueRejectsUnreplayableValues(t *testing.T) {
