@@ -76,7 +76,7 @@ type InboxAdmin interface { //nolint:interfacebloat // It lists every query that
 // ErrNoInbox means that the inbox table does not exist, which is normal for an application without an inbox.
 var ErrNoInbox = errors.New("it does not exist")
 
-// PreviousErrorLabel separates the error of a cancellation or a digest mismatch from the one that it has replaced.
+// PreviousErrorLabel separates the error of a cancellation, a digest mismatch or a late call from the one that it has replaced.
 const PreviousErrorLabel = "\n\nThe previous error was: "
 
 // CancelReason is the error of a cancelled message. If the message had an error, that follows CancelPrefix instead.
