@@ -61,11 +61,16 @@ func inExactZone(t time.Time) time.Time {
 	return t.In(time.FixedZone("", offset+(60-offset%60)%60))
 }
 
-// times returns the times that v has in exported fields, including those of its associations.
+// times returns the times that v has in exported fields, including those of its associations. It omits time.Time{}.
 func (visited walk) times(v reflect.Value) (found []time.Time) {
 	switch kind := v.Kind(); {
-	case kind == reflect.Struct && v.CanInterface() && v.CanConvert(timeType):
-		return []time.Time{v.Convert(timeType).Interface().(time.Time)}
+	case !v.IsValid(), v.IsZero():
+	case layoutOf(v.Type()).isTime && v.CanInterface():
+		if v.Type() != timeType { // A conversion allocates.
+			v = v.Convert(timeType)
+		}
+		t, _ := reflect.TypeAssert[time.Time](v)
+		return []time.Time{t}
 	case kind == reflect.Struct:
 		for field, value := range v.Fields() {
 			if (field.IsExported() || field.Anonymous) && field.Tag.Get("json") != "-" {
