@@ -11,8 +11,8 @@ import (
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 )
 
-// A response that the server cannot receive is a permanent error, and leaves the caller's transaction usable.
-func TestResponseOverMaxAllowedPacketIsPermanent(t *testing.T) {
+// A response that the server cannot receive is retried as the handler's failure, and leaves the caller's transaction usable.
+func TestResponseOverMaxAllowedPacketIsNoOutage(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := fixture.OpenDB(t, fixture.DBOptions{Config: idempotency.Config{MaxResponseBytes: -1}})
@@ -22,8 +22,9 @@ func TestResponseOverMaxAllowedPacketIsPermanent(t *testing.T) {
 				fixture.RequireNoError(t, fixture.InsertOrder(tx, "e"))
 				return fixture.RespondRaw(200, nil, body)(tx)
 			})
-			if idempotency.Retryable(err) || idempotency.Transient(err) {
-				t.Errorf("Retryable = %t and Transient = %t for %v", idempotency.Retryable(err), idempotency.Transient(err), err)
+			fixture.AssertDecision(t, err, idempotency.Retry)
+			if idempotency.Transient(err) {
+				t.Errorf("got the transient error %v", err)
 			}
 			fixture.RequireError(t, err, idempotency.ErrResponseTooLarge)
 			if !strings.Contains(err.Error(), "max_allowed_packet") {
