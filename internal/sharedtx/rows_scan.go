@@ -46,7 +46,7 @@ func (r scanningRows) ScanColumn(ctx driver.ScanContext, index int, dest any) er
 	r.subtx.t.converting.Add(1)
 	defer r.subtx.t.converting.Add(-1)
 	by := converterOf(dest)
-	if by != databaseSQL && r.write == nil { // A pipelined connection has buffered a write's rows itself.
+	if by != databaseSQL {
 		if isScanned, err := r.scanInDriver(index, dest); isScanned {
 			return err
 		}

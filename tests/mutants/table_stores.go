@@ -247,12 +247,12 @@ var mysqlAndSQLiteMutants = []mutant{
 // pipelineMutants cover the pipelining driver.
 var pipelineMutants = []mutant{
 	{
-		name:  "pending-savepoint-outlives-its-transaction",
+		name:  "pending-begin-outlives-its-transaction",
 		file:  "pipeline/transaction.go",
-		old:   "t.conn.pending = nil",
+		old:   `t.conn.pendingBegin = ""`,
 		new:   "",
 		pkg:   "pipeline",
-		tests: []string{"TestPendingStatementsRunFirst"},
+		tests: []string{"TestPendingBeginRunsFirst"},
 	},
 	{
 		name:  "pipelined-response-for-a-deleted-key-commits",
