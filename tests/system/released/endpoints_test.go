@@ -52,6 +52,30 @@ func requireMarksKept(t *testing.T, first, second process) {
 	second.requireSettled(2)
 }
 
+func TestStoredRefusedWebhooks(t *testing.T) { eachFormat(t, requireRefusalsKept, "refusals") }
+
+func TestRollbackKeepsRefusedWebhooks(t *testing.T) {
+	withLastRelease(t, func(t *testing.T, release, current process) { requireRefusalsKept(t, current, release) })
+}
+
+// requireRefusalsKept checks that the second version lists the verified webhooks that the first has refused for their lack of an ID,
+// and counts its own in the same row.
+func requireRefusalsKept(t *testing.T, first, second process) {
+	const noID = ""
+	first.cli("migrate", "up", "--inbox")
+	first.requireStripe("handle", "billing", noID, "400")
+	first.requireStripe("store", "billing", noID, "400")
+	failures := first.db.snapshot(t, "idempotency_keys_failures")
+
+	second.cli("migrate", "up", "--inbox")
+	second.db.requireUnchanged(t, failures)
+	requireListed(t, second.version, second.db, "(no valid ID)")
+	second.requireStripe("handle", "billing", noID, "400")
+	if rows := second.db.count(t, "idempotency_keys_failures WHERE times = 3"); rows != 1 {
+		t.Errorf("got the failures %s, want one that has occurred 3 times", list(t, second.version, second.db, "--failed"))
+	}
+}
+
 func (p process) requireStripe(action, secret, id, status string) {
 	p.t.Helper()
 	requireSame(p.t, status, strings.TrimSpace(p.run("inbox", "stripe", action, secret, id)))

@@ -83,6 +83,7 @@ var attemptEndings = map[string]func() error{
 	"commit": func() error { return nil },
 	"fail":   func() error { return errors.New("out of stock: größe 事件") },
 	"reject": func() error { return idempotency.Permanent(errors.New("unknown product: größe 事件")) },
+	"mimic":  func() error { return idempotency.Permanent(errors.New("cancelled by an operator")) },
 	"block": func() error {
 		_, err := io.Copy(io.Discard, os.Stdin)
 		return err
