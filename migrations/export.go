@@ -27,6 +27,9 @@ import (
 // upgrade of the library to add the new ones. Unless [WithPartitions] is given, the new files use the same partitioning
 // as the earlier ones.
 //
+// Export fails if two files in dir have the same migration for the same table, as after a merge of two branches that each
+// exported it. Rolling back the second copy could drop the table.
+//
 // The application's goose runs and records the files, so [WithVersionTable] has no effect and [Up] is not needed. Like
 // Up, they fail if PostgreSQL's search path is ambiguous: see [WithSchemaPerTenant].
 func Export(dir string, opts ...Option) (written []string, err error) {
@@ -62,7 +65,11 @@ func planExport(dir string, o options) (*export, error) {
 	if err != nil {
 		return nil, err
 	}
-	previous, exported, err := t.exportedPartitions(existing)
+	locations, err := findExported(existing)
+	if err != nil {
+		return nil, err
+	}
+	previous, exported, err := t.exportedPartitions(locations)
 	if err != nil {
 		return nil, err
 	}
@@ -74,7 +81,7 @@ func planExport(dir string, o options) (*export, error) {
 	if o.inbox {
 		all = append(all, t.inbox().exportedMigrations()...)
 	}
-	pending, err := t.notExported(existing, all)
+	pending, err := t.notExported(locations, all)
 	if err != nil {
 		return nil, err
 	}
@@ -115,9 +122,6 @@ type gooseFile struct {
 	path    string
 	version int64
 
-	// hasMarker reports whether the file contains an exported migration, for any table.
-	hasMarker bool
-
 	// digits is the length of the version in the file's name, including leading zeros.
 	digits int
 }
@@ -134,16 +138,10 @@ func readGooseFiles(dir string) ([]gooseFile, error) {
 		if err != nil || entry.IsDir() {
 			continue // goose ignores it too.
 		}
-		path := filepath.Join(dir, entry.Name())
-		_, hasMarker, err := scanFile(path, landmark{markerPrefix, markerSuffixPattern})
-		if err != nil {
-			return nil, err
-		}
 		files = append(files, gooseFile{
-			path:      path,
-			version:   version,
-			hasMarker: hasMarker,
-			digits:    strings.Index(entry.Name(), "_"),
+			path:    filepath.Join(dir, entry.Name()),
+			version: version,
+			digits:  strings.Index(entry.Name(), "_"),
 		})
 	}
 	slices.SortFunc(files, func(a, b gooseFile) int { return cmp.Compare(a.version, b.version) })
@@ -190,61 +188,68 @@ func wrongDialectLiteral(database string) string {
 }
 
 var (
-	markerSuffixPattern     = regexp.MustCompile(`^( on \w+)?`)
+	markerPattern           = regexp.MustCompile(`^(\S+ for "\w+"(?:\."\w+")?)( on \w+)?`)
+	markerEndPattern        = regexp.MustCompile(`^\s`)
 	partitionModulusPattern = regexp.MustCompile(`^\d{1,3},`)
 )
 
-// findExported returns the file that contains a migration, and the suffix of its marker. The path is empty if no file does.
-func (t *target) findExported(files []gooseFile, m migration) (path, markerSuffix string, err error) {
-	for _, file := range files {
-		if !file.hasMarker {
-			continue
-		}
-		suffix, found, err := scanFile(file.path, landmark{t.marker(m), markerSuffixPattern})
-		if err != nil {
-			return "", "", err
-		}
-		if found {
-			return file.path, suffix, nil
-		}
-	}
-	return "", "", nil
-}
+// location is the file that has an exported migration, and the suffix of its marker there.
+type location struct{ path, markerSuffix string }
 
-// notExported returns the migrations that are not among the files. It rejects files for a different database.
-func (t *target) notExported(files []gooseFile, list []migration) ([]migration, error) {
-	var pending []migration
-	for _, m := range list {
-		path, suffix, err := t.findExported(files, m)
+// findExported returns the location of each marker, for any table. It rejects a migration that is in two files. An applied copy
+// must keep its version, because goose would skip a new file that reused the number.
+func findExported(files []gooseFile) (map[string]location, error) {
+	locations := make(map[string]location)
+	for _, file := range files {
+		texts, err := scanFile(file.path, landmark{markerPrefix, markerPattern})
 		if err != nil {
 			return nil, err
 		}
-		if path == "" {
+		for _, text := range texts {
+			parts := markerPattern.FindStringSubmatch(text)
+			marker := markerPrefix + parts[1]
+			if first, found := locations[marker]; found && first.path != file.path {
+				return nil, fmt.Errorf("%s and %s both have the migration %s, and rolling back a copy can drop the table: keep the file that was "+
+					`applied first, delete the other, and export again; if the other is applied too, replace its text with "-- +goose Up" instead`,
+					first.path, file.path, parts[1])
+			}
+			locations[marker] = location{path: file.path, markerSuffix: parts[2]}
+		}
+	}
+	return locations, nil
+}
+
+// notExported returns the migrations that have no location. It rejects files for a different database.
+func (t *target) notExported(locations map[string]location, list []migration) ([]migration, error) {
+	var pending []migration
+	for _, m := range list {
+		file, found := locations[t.marker(m)]
+		if !found {
 			pending = append(pending, m)
 			continue
 		}
-		if suffix != t.backend.markerSuffix() {
-			dialect := cmp.Or(strings.TrimPrefix(suffix, " on "), defaultDialect)
+		if file.markerSuffix != t.backend.markerSuffix() {
+			dialect := cmp.Or(strings.TrimPrefix(file.markerSuffix, " on "), defaultDialect)
 			return nil, fmt.Errorf("%s was exported for a different database: specify the dialect %s, or delete the exported files",
-				path, dialect)
+				file.path, dialect)
 		}
 	}
 	return pending, nil
 }
 
 // exportedPartitions returns how many partitions the first migration creates, if that has been exported.
-func (t *target) exportedPartitions(files []gooseFile) (partitions int, exported bool, err error) {
+func (t *target) exportedPartitions(locations map[string]location) (partitions int, exported bool, err error) {
 	first := t.migrations()[0]
-	path, _, err := t.findExported(files, first)
-	if err != nil || path == "" {
-		return 0, false, err
+	file, found := locations[t.marker(first)]
+	if !found {
+		return 0, false, nil
 	}
-	modulus, isPartitioned, err := scanFile(path, landmark{t.marker(first), markerSuffixPattern}, landmark{"(MODULUS ", partitionModulusPattern})
+	moduli, err := scanFile(file.path, landmark{t.marker(first), markerEndPattern}, landmark{"(MODULUS ", partitionModulusPattern})
 	if err != nil {
 		return 0, false, err
 	}
-	if isPartitioned {
-		partitions, _ = strconv.Atoi(strings.TrimSuffix(modulus, ",")) // The rest is digits.
+	if isPartitioned := len(moduli) > 0; isPartitioned {
+		partitions, _ = strconv.Atoi(strings.TrimSuffix(moduli[0], ",")) // The rest is digits.
 	}
 	return partitions, true, nil
 }

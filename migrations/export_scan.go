@@ -16,8 +16,8 @@ const (
 	// scanBufferBytes is how much of an application's migration is in memory at a time. It may be a dump of any size.
 	scanBufferBytes = 64 << 10
 
-	// maxSuffixBytes is enough for what follows a marker or the keyword MODULUS.
-	maxSuffixBytes = 64
+	// maxSuffixBytes is enough for the rest of a marker with the longest names.
+	maxSuffixBytes = 256
 )
 
 // landmark is a text to search for, and an anchored pattern that must match what follows it.
@@ -26,23 +26,27 @@ type landmark struct {
 	suffix *regexp.Regexp
 }
 
-// scanFile searches a file for landmarks, each after the previous one. It returns the suffix of the last.
-func scanFile(path string, landmarks ...landmark) (suffix string, found bool, err error) {
+// scanFile searches a file for landmarks, each after the previous one. It returns the suffix of each occurrence of the last.
+func scanFile(path string, landmarks ...landmark) (suffixes []string, err error) {
 	file, err := os.Open(path) //nolint:gosec // The caller chose the directory.
 	if err != nil {
-		return "", false, err
+		return nil, err
 	}
 	defer file.Close()
 
 	text := transform.NewReader(file, unicode.BOMOverride(transform.Nop)) // An editor may have saved the file as UTF-16.
 	reader := bufio.NewReaderSize(text, scanBufferBytes)
-	for _, l := range landmarks {
-		suffix, err = l.find(reader)
-		if err != nil {
-			return "", false, ignoreEOF(err)
+	for {
+		suffix, err := landmarks[0].find(reader)
+		switch {
+		case err != nil:
+			return suffixes, ignoreEOF(err)
+		case len(landmarks) > 1:
+			landmarks = landmarks[1:]
+		default:
+			suffixes = append(suffixes, suffix)
 		}
 	}
-	return suffix, true, nil
 }
 
 // find returns the suffix of the landmark's next occurrence, or io.EOF.

@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"testing"
 
 	"golang.org/x/text/encoding/unicode"
@@ -27,9 +28,9 @@ func TestScanFindsTextAcrossBuffers(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "dump.sql")
 	for offset := int64(scanBufferBytes - 50); offset <= scanBufferBytes; offset++ {
 		writeAt(t, path, offset, []byte("MODULUS 1, marker MODULUS n, MODULUS 8,"))
-		suffix, found, err := scanFile(path, landmark{"marker", markerSuffixPattern}, landmark{"MODULUS ", partitionModulusPattern})
-		if suffix != "8," || !found || err != nil {
-			t.Errorf("at %d: got %q, %t and %v, want the first number after the marker", offset, suffix, found, err)
+		suffixes, err := scanFile(path, landmark{"marker", markerEndPattern}, landmark{"MODULUS ", partitionModulusPattern})
+		if !slices.Equal(suffixes, []string{"8,"}) || err != nil {
+			t.Errorf("at %d: got %q and %v, want the number after the marker", offset, suffixes, err)
 		}
 	}
 }
