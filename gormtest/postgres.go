@@ -3,6 +3,7 @@ package gormtest
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"fmt"
 
 	"github.com/jackc/pgx/v5"
@@ -25,15 +26,40 @@ func (postgresDialect) openPool(r *Recorder) (*sql.DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	pipelines := isPipelined(r.userPool, config.Tracer)
-	config.RuntimeParams["application_name"] = r.id
-	config.Tracer = pgxTracer{recorder: r}
-	config.BuildFrontend = crashingFrontend(r)
-	if pipelines {
-		return pipeline.OpenDB(stdlib.GetConnector(*config)), nil
+	if isPipelined(r.userPool, config.Tracer) {
+		return pipeline.OpenDB(recordingConnector(r, config)), nil
 	}
-	return stdlib.OpenDB(*config), nil
+	return sql.OpenDB(recordingConnector(r, config)), nil
 }
+
+// recordingConnector opens connections with a configuration, and reports their statements to the recorder.
+func recordingConnector(r *Recorder, config *pgx.ConnConfig) driver.Connector {
+	if config.Connect2Options == nil {
+		config.RuntimeParams["application_name"] = r.id
+		config.Tracer = pgxTracer{recorder: r}
+		config.BuildFrontend = crashingFrontend(r)
+		return stdlib.GetConnector(*config)
+	}
+
+	// The configuration of a connection from pgx.Connect2 has only that function's arguments.
+	options := *config.Connect2Options
+	options.Tracer = pgxTracer{recorder: r}
+	options.BuildFrontend = crashingFrontend(r)
+	options.AfterConnect = func(ctx context.Context, conn *pgx.Conn) error {
+		ctx = context.WithValue(ctx, connectingContextKey{}, true)
+		if setUp := config.Connect2Options.AfterConnect; setUp != nil {
+			if err := setUp(ctx, conn); err != nil {
+				return err
+			}
+		}
+		_, err := conn.Exec(ctx, "SET application_name = '"+r.id+"'")
+		return err
+	}
+	return stdlib.GetConnector2(config.ConnString(), stdlib.Options2{Connection: options})
+}
+
+// connectingContextKey marks the context of the statements that set up a connection. They are not those of the code under test.
+type connectingContextKey struct{}
 
 // isPipelined reports whether a pool sends batches. Package pipeline sends none that the pool's tracer would miss.
 func isPipelined(pool *sql.DB, tracer pgx.QueryTracer) bool {
@@ -70,6 +96,9 @@ type claimContextKey struct{}
 
 // TraceQueryStart implements pgx.QueryTracer.
 func (t pgxTracer) TraceQueryStart(ctx context.Context, conn *pgx.Conn, data pgx.TraceQueryStartData) context.Context {
+	if ctx.Value(connectingContextKey{}) != nil {
+		return ctx
+	}
 	if data.SQL == "commit" {
 		t.recorder.beforeCommit(ctx, conn.PgConn().PID())
 	}

@@ -78,10 +78,11 @@ func (s *pgStream) isDeliveryStep(messages []byte) bool {
 	return false
 }
 
-// isBackgroundQuery reports whether a query is pgx's ping of an idle connection, or records an earlier failure. Both
-// depend on timing, so they must not use up a planned crash.
+// isBackgroundQuery reports whether a query is pgx's ping of an idle connection, labels a new one, or records an earlier
+// failure. These depend on timing, so they must not use up a planned crash.
 func (s *pgStream) isBackgroundQuery(text []byte) bool {
 	isPing := string(text) == "-- ping\x00"
 	recordsFailure := bytes.Contains(text, []byte(s.recorder.failuresTable))
-	return isPing || recordsFailure
+	labelsConnection := bytes.Contains(text, []byte(s.recorder.id))
+	return isPing || labelsConnection || recordsFailure
 }

@@ -3,6 +3,7 @@ package gormtest
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"net/http"
@@ -69,6 +70,45 @@ func TestToolsPipelineLikeTheHandle(t *testing.T) {
 		if got := len(duplicate) == 1; got != pipelined {
 			t.Errorf("pipelined is %t, but a duplicate sent %+v", pipelined, duplicate)
 		}
+	}
+}
+
+// The configuration of such a pool has only the inputs of pgx.Connect2. Its options choose the schema here.
+func TestToolsKeepTheOptionsOfConnect2(t *testing.T) {
+	t.Parallel()
+	testpg.Require(t)
+	options := stdlib.Options2{Connection: pgx.ConnectOptions2{AfterConnect: func(ctx context.Context, conn *pgx.Conn) error {
+		_, err := conn.Exec(ctx, "SET search_path = shop")
+		return err
+	}}}
+	for name, openDB := range map[string]func(driver.Connector) *sql.DB{"plain": sql.OpenDB, "pipelined": pipeline.OpenDB} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			open := func() *gorm.DB {
+				dsn := EmptyDSN(t)
+				if _, err := connect(t, dsn).Exec("CREATE SCHEMA shop"); err != nil {
+					t.Fatal(err)
+				}
+				return openShopWith(t, postgres.Config{Conn: openDB(stdlib.GetConnector2(dsn, options))}, gorm.Config{}, idempotency.Config{})
+			}
+			for _, tool := range tools {
+				tool(t, open(), deliver, WithEvents(2))
+			}
+			db := open()
+			RequireSingleConn(t, db, func(db *gorm.DB) error {
+				_, err := deliver(t.Context(), db, 0)
+				return err
+			})
+
+			recorded := Record(t, db)
+			var label string
+			if err := recorded.DB().Raw("SHOW application_name").Scan(&label).Error; err != nil || label != recorded.id {
+				t.Errorf("got the application name %q and error %v, want the recorder's ID", label, err)
+			}
+			if statements := recorded.Statements(); len(statements) != 1 {
+				t.Errorf("got %+v, want no statement that sets up the connection", statements)
+			}
+		})
 	}
 }
 
