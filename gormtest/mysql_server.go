@@ -40,11 +40,16 @@ func openMySQLServer(serverDSN string) (mysqlServer, error) {
 	})
 }
 
-// Empty implements server.
+// Empty implements server. If the server's default is already utf8mb4, naming it would replace the server's collation.
 func (s mysqlServer) Empty() (string, error) {
 	name := pgtemplate.NewDatabaseName()
 	return name, s.connect("", func(ctx context.Context, pool *sql.DB) error {
-		_, err := pool.ExecContext(ctx, "CREATE DATABASE "+name)
+		const query = "SELECT IF(@@character_set_server = 'utf8mb4', '', ' CHARACTER SET utf8mb4')"
+		var charsetClause string
+		if err := pool.QueryRowContext(ctx, query).Scan(&charsetClause); err != nil {
+			return err
+		}
+		_, err := pool.ExecContext(ctx, "CREATE DATABASE "+name+charsetClause)
 		return err
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/pressly/goose/v3"
@@ -19,29 +20,49 @@ import (
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/gormtest"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 )
 
-const dsnVariable = "IDEMPOTENCY_TEST_DSN"
+const (
+	dsnVariable   = "IDEMPOTENCY_TEST_DSN"
+	childVariable = "IDEMPOTENCY_TEST_SERVER_CHILD"
+)
 
 // onEachServer runs an application's test with each kind of server in IDEMPOTENCY_TEST_DSN. gormtest reads that variable once, so
 // MySQL needs another process.
 func onEachServer(t *testing.T, test func(t *testing.T), needs ...testdb.Capability) {
 	t.Helper()
 	testdb.Each(t, func(t *testing.T) {
-		if testdb.Of(t).Has(testdb.PostgreSQL) || strings.Contains(os.Getenv(dsnVariable), "@unix(") {
+		if testdb.Of(t).Has(testdb.PostgreSQL) || isChild() {
 			test(t)
 			return
 		}
-		withoutDatabase := regexp.MustCompile(`/\w+\?`).ReplaceAllString(testdb.Of(t).DSN(t), "/?")
-		child := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.run", "^"+t.Name()+"$")
-		child.Env = append(os.Environ(), dsnVariable+"="+withoutDatabase)
-		output, err := child.CombinedOutput()
-		if err != nil || !strings.Contains(string(output), "--- PASS: "+t.Name()) {
-			t.Errorf("%v\n%s", err, output)
-		}
+		runInChild(t, serverDSN(t))
 	}, append(needs, testdb.Server)...)
+}
+
+// serverDSN returns the DSN of the test's server, as a user would set it.
+func serverDSN(t *testing.T) string {
+	t.Helper()
+	if testdb.Of(t).Has(testdb.PostgreSQL) {
+		return testpg.ServerDSN()
+	}
+	return regexp.MustCompile(`/\w+\?`).ReplaceAllString(testdb.Of(t).DSN(t), "/?")
+}
+
+func isChild() bool { return os.Getenv(childVariable) != "" }
+
+// runInChild repeats the calling test in a new process, which has a DSN in IDEMPOTENCY_TEST_DSN.
+func runInChild(t *testing.T, dsn string) {
+	t.Helper()
+	child := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.timeout", "3m", "-test.run", "^"+t.Name()+"$")
+	child.Env = append(os.Environ(), childVariable+"=on", dsnVariable+"="+dsn)
+	output, err := child.CombinedOutput()
+	if err != nil || !strings.Contains(string(output), "--- PASS: "+t.Name()) {
+		t.Errorf("%v\n%s", err, output)
+	}
 }
 
 func connect(t *testing.T, dsn string) *gorm.DB {
@@ -140,4 +161,60 @@ func TestMySQLDatabasesAreDropped(t *testing.T) {
 			}
 		}
 	}, testdb.MySQL)
+}
+
+// A server's own collation is kept if it has every character, because it decides which texts are equal.
+func TestMySQLDatabasesStoreEveryCharacter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, collation := range []string{"latin1_swedish_ci", "utf8mb3_general_ci", "utf8mb4_bin"} {
+			t.Run(collation, func(t *testing.T) {
+				if !isChild() {
+					runInChild(t, serverDSN(t)+"&collation_server="+collation)
+					return
+				}
+				db := gormtest.Open(t)
+				fixture.MustExec(t, db, "CREATE TABLE notes (note text)")
+				fixture.MustExec(t, db, "INSERT INTO notes VALUES (?)", "🎉")
+				if got := fixture.QueryValue[string](t, db, "SELECT note FROM notes"); got != "🎉" {
+					t.Errorf("got %q, want the emoji", got)
+				}
+				got := fixture.QueryValue[string](t, db, "SELECT COLLATION(note) FROM notes")
+				if strings.HasPrefix(collation, "utf8mb4") && got != collation {
+					t.Errorf("got the collation %s, want that of the server", got)
+				}
+			})
+		}
+	}, testdb.MySQL)
+}
+
+func TestConfiguredServerOutlivesTheBubbleOfItsFirstTest(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		if isChild() {
+			openFirstInABubble(t)
+			return
+		}
+		runInChild(t, serverDSN(t))
+	}, testdb.Server)
+}
+
+func TestTemporaryServerOutlivesTheBubbleOfItsFirstTest(t *testing.T) {
+	t.Parallel()
+	if isChild() {
+		openFirstInABubble(t)
+		return
+	}
+	_ = testpg.Start(t, nil).Stop() // This skips the test on a machine that cannot start a server.
+	runInChild(t, "")
+}
+
+// openFirstInABubble needs a process in which no test has used gormtest's server.
+func openFirstInABubble(t *testing.T) {
+	deliver := func(t *testing.T) {
+		fixture.RequireNoError(t, fixture.ViaDo(gormtest.Open(t), "e", fixture.NoopHandler))
+	}
+	synctest.Test(t, deliver)
+	deliver(t)
+	synctest.Test(t, deliver)
 }

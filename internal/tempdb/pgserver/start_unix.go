@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"net/url"
 	"os"
 	"os/exec"
@@ -93,7 +94,7 @@ func Start(ctx context.Context, options Options) (*Server, error) {
 		}
 		wrapAsStandby(command, options.Primary, installDir, standbyDir, account)
 	}
-	server, err := launch(ctx, command)
+	server, err := launch(ctx, command, workDir)
 	if err != nil && !installed {
 		return nil, notInstalledError(ctx, err)
 	}
@@ -251,10 +252,16 @@ func findInstalled(ctx context.Context) (dir string, major int) {
 }
 
 // launch starts the supervisor and waits for its first message, which has either the server's URL or an error.
-func launch(ctx context.Context, command *exec.Cmd) (*Server, error) {
+func launch(ctx context.Context, command *exec.Cmd, workDir string) (*Server, error) {
 	command.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // Do not receive the terminal's interrupts.
-	var stderr strings.Builder
-	command.Stderr = &stderr
+
+	// Any writer but a file needs a goroutine for as long as the server runs, and synctest.Test would wait for that.
+	stderr, err := os.CreateTemp(workDir, "stderr-")
+	if err != nil {
+		return nil, err
+	}
+	_ = os.Remove(stderr.Name()) // The open file stays usable, and a killed process cannot leave it behind.
+	command.Stderr = stderr
 	stdin, err := command.StdinPipe()
 	if err != nil {
 		return nil, err
@@ -270,13 +277,15 @@ func launch(ctx context.Context, command *exec.Cmd) (*Server, error) {
 		_ = stdin.Close()
 		_, _ = io.Copy(io.Discard, output) // This returns when the process exits.
 		err := command.Wait()
+		printed, _ := io.ReadAll(io.NewSectionReader(stderr, 0, math.MaxInt64)) // It only explains err.
+		_ = stderr.Close()
 		switch {
 		case err == nil:
 			return nil
-		case stderr.Len() == 0:
+		case len(printed) == 0:
 			return fmt.Errorf("embedded-postgres: %w", err)
 		default:
-			return fmt.Errorf("embedded-postgres: %w: %s", err, strings.TrimSpace(stderr.String()))
+			return fmt.Errorf("embedded-postgres: %w: %s", err, strings.TrimSpace(string(printed)))
 		}
 	})
 	stopWatching := context.AfterFunc(ctx, func() { _ = stdin.Close() })

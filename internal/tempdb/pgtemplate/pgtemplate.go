@@ -54,7 +54,10 @@ func Open(serverDSN string, maxIdle int, options ...migrations.Option) (*Templat
 	if err != nil {
 		return nil, err
 	}
-	t := &Template{dsn: strings.TrimSpace(serverDSN), config: config, options: options, idle: make(chan *pgx.Conn, maxIdle)}
+	t := &Template{dsn: strings.TrimSpace(serverDSN), config: config, options: options}
+	if maxIdle > 0 { // A channel that is made in a synctest bubble ends the process when it is used outside. A nil one does not.
+		t.idle = make(chan *pgx.Conn, maxIdle)
+	}
 	if t.endsInEmptyValue() {
 		t.dsn += "''"
 	}
