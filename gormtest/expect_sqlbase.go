@@ -25,7 +25,8 @@ type sqlbaseScript struct {
 	// table is the quoted name of the idempotency_keys table.
 	table string
 
-	// problemsQuery is the second statement of the schema check.
+	// sessionQuery begins the schema check unless it is "", and problemsQuery ends it.
+	sessionQuery  string
 	problemsQuery string
 
 	// committedSuffix ends a lookup that precedes the transaction, and latestSuffix one that follows a lost claim.
@@ -55,6 +56,9 @@ func (s *sqlbaseScript) startSchemaCheck() bool {
 }
 
 func (s *sqlbaseScript) checkSchema() {
+	if s.sessionQuery != "" {
+		s.handle.query(s.sessionQuery).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
+	}
 	s.handle.query(sqlbase.LookupStatement(s.table), "", "").WillReturnRows(sqlmock.NewRows(sqlbaseColumns))
 	s.handle.query(s.problemsQuery).WillReturnRows(sqlmock.NewRows([]string{"problem"}))
 }

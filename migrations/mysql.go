@@ -117,5 +117,7 @@ func isMySQLAlterConflict(err error) bool {
 	return mysql.Dialect{}.IsLockTimeout(err) || strings.Contains(text, erDuplicateColumn) || strings.Contains(text, erDuplicateIndex)
 }
 
-// mysqlWhereTable serves the files that may not import a store.
+// checkMySQLSession and mysqlWhereTable serve the files that may not import a store.
+func checkMySQLSession(ctx context.Context, db *sql.DB) error { return mysql.CheckSession(ctx, db, "") }
+
 func mysqlWhereTable(table store.Table) string { return mysql.WhereTable(table) }

@@ -113,7 +113,7 @@ func parseVersionTable(name string, keyTable store.Table) (store.Table, error) {
 	return table, nil
 }
 
-// detectTarget is newTarget with the dialect of db.
+// detectTarget is newTarget with the dialect of db. It rejects a session in which later statements would leave a transaction open.
 func detectTarget(ctx context.Context, db *sql.DB, o options) (*target, error) {
 	if _, err := newTarget(o); err != nil { // Invalid options are rejected before any SQL is sent.
 		return nil, err
@@ -121,6 +121,11 @@ func detectTarget(ctx context.Context, db *sql.DB, o options) (*target, error) {
 	dialect, err := detectDialect(ctx, db)
 	if err != nil {
 		return nil, err
+	}
+	if dialect == "mysql" {
+		if err := checkMySQLSession(ctx, db); err != nil {
+			return nil, err
+		}
 	}
 	o.dialect = dialect
 	return newTarget(o)

@@ -14,6 +14,9 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/doctor"
+	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
 // oneSession opens a pool of one MySQL connection, and checks its session when the test ends.
@@ -161,5 +164,87 @@ func TestReadOnlyConnectionIsDiscarded(t *testing.T) {
 		db = b.oneSession(t, dsn+"&rejectReadOnly=true")
 		requireNoError(t, db.Exec("SET SESSION TRANSACTION READ ONLY").Error)
 		requireNoError(t, do(db, "e", createOrder("e")))
+	})
+}
+
+// callsThatNeedAutocommit returns each kind of call that rejects a pool without autocommit. The inbox has a message for its worker.
+func callsThatNeedAutocommit(t *testing.T, db *gorm.DB) map[string]func() error {
+	ctx := t.Context()
+	pool, err := db.DB()
+	requireNoError(t, err)
+	sweeper, err := idempotency.NewSweeper(db, idempotency.SweeperConfig{})
+	requireNoError(t, err)
+	in, err := inbox.New(db, inbox.Config{Backoff: func(int) time.Duration { return time.Hour }})
+	requireNoError(t, err)
+	in.Handle("jobs", func(*gorm.DB, inbox.Message) error { return nil })
+	return map[string]func() error{
+		"Do":          func() error { return do(db, "e", createOrder("e")) },
+		"joined Do":   func() error { return callModes["joined"](db, "e", createOrder("e")) },
+		"DoBatch":     func() error { return errorOf(idempotency.DoBatch(db, "shop", newEvents(2), createOrders)) },
+		"Replay":      func() error { return errorOf(idempotency.Replay(db, "shop", "e", nil)) },
+		"CheckSchema": func() error { return idempotency.CheckSchema(ctx, db) },
+		"SweepOnce":   func() error { return errorOf(sweeper.SweepOnce(ctx)) },
+		"Up":          func() error { return migrations.Up(ctx, pool) },
+		"Down":        func() error { return migrations.Down(ctx, pool, migrations.WithInbox()) },
+		"Status":      func() error { return errorOf(migrations.Status(ctx, pool)) },
+		"Validate":    func() error { return migrations.Validate(ctx, pool) },
+		"doctor": func() error {
+			report, err := doctor.Inspect(ctx, db)
+			return errors.Join(err, fmt.Errorf("%+v", report))
+		},
+		"RunOnce": func() error {
+			var lastError string
+			err := in.RunOnce(ctx)
+			readErr := db.Transaction(func(tx *gorm.DB) error {
+				return tx.Raw("SELECT last_error FROM idempotency_keys_inbox").Scan(&lastError).Error
+			})
+			return errors.Join(err, readErr, errors.New(lastError))
+		},
+	}
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+// withoutAutocommit returns a pool of one such connection, on a database with a message in its inbox.
+func (b backend) withoutAutocommit(t *testing.T) *gorm.DB {
+	t.Helper()
+	admin, dsn := b.open(t)
+	pool, err := admin.DB()
+	requireNoError(t, err)
+	requireNoError(t, migrations.Up(t.Context(), pool, migrations.WithInbox()))
+	in, err := inbox.New(admin, inbox.Config{})
+	requireNoError(t, err)
+	requireNoError(t, in.Add(admin, inbox.Message{Source: "jobs", ID: "1"}))
+	return b.oneSession(t, dsn+"&autocommit=0")
+}
+
+func TestRejectionWithoutAutocommitLeavesNoTransaction(t *testing.T) {
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db := b.withoutAutocommit(t)
+		for name, call := range callsThatNeedAutocommit(t, db) {
+			t.Run(name, func(t *testing.T) {
+				assertError(t, call(), nil, "autocommit")
+				if err := db.Exec("SET TRANSACTION READ WRITE").Error; err != nil {
+					t.Errorf("a transaction is still open: %v", err)
+				}
+				requireNoError(t, db.Exec("ROLLBACK").Error)
+			})
+		}
+	})
+}
+
+// Without autocommit, any query of the application returns its connection to the pool inside a transaction.
+func TestAutocommitIsNamedAfterTheApplicationsOwnQuery(t *testing.T) {
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db := b.withoutAutocommit(t)
+		calls := callsThatNeedAutocommit(t, db)
+		calls["Lookup"] = func() error { return errorOf(idempotency.Lookup(t.Context(), db, "shop", "e")) }
+		calls["Forget"] = func() error { return idempotency.Forget(t.Context(), db, "shop", "e") }
+		for name, call := range calls {
+			t.Run(name, func(t *testing.T) {
+				requireNoError(t, db.Find(new([]Order)).Error)
+				assertError(t, call(), nil, "autocommit")
+			})
+		}
 	})
 }

@@ -39,6 +39,7 @@ const (
 	erDeadlock             errorNumber = 1213
 	erOptionPrevents       errorNumber = 1290 // The option is usually read_only.
 	erQueryInterrupted     errorNumber = 1317 // KILL QUERY causes it.
+	erTransactionOpen      errorNumber = 1568
 	erReadOnlyTransaction  errorNumber = 1792
 	erReadOnlyMode         errorNumber = 1836
 	erConnectionKilled     errorNumber = 1927
@@ -247,6 +248,14 @@ func wrapError(operation string, err error) error {
 		return sqlbase.ReadOnlyError(operation, err)
 	}
 	return fmt.Errorf("idempotency: %s: %w", operation, err)
+}
+
+// explainOpenTx names the likely cause if a transaction could not begin, because earlier statements have left one open.
+func explainOpenTx(err error) error {
+	if hasNumber(recognize(err), erTransactionOpen) {
+		return fmt.Errorf("%w; %s", err, sessionRule)
+	}
+	return err
 }
 
 // isDialError reports whether the server is unreachable.
