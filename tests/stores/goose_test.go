@@ -98,12 +98,14 @@ func TestReadmeMainPath(t *testing.T) {
 			db, goose := p.export(t, b, "")
 			requireNoError(t, goose("up-by-one"))
 			const keys = 5000 // With these IDs, more than the 8 MB that a transactional migration indexes.
-			batch := make([]idempotency.Event, keys)
-			for i := range batch {
-				batch[i].ID = fmt.Sprintf("%01000d", i)
+			rows := make([]map[string]any, keys)
+			now := time.Now().UTC().Format(time.DateTime)
+			for i := range rows {
+				id := fmt.Sprintf("%01000d", i)
+				rows[i] = map[string]any{"source": "shop", "event_id": id, "payload_digest": []byte("d"), "claimed_at": now, "completed_at": now}
 			}
-			_, err := idempotency.DoBatch(db, "shop", batch, func(*gorm.DB, []idempotency.Event) error { return nil })
-			requireNoError(t, err)
+			// On PostgreSQL, the library rejects deliveries until the next migration.
+			requireNoError(t, db.Table("idempotency_keys").CreateInBatches(rows, 500).Error)
 			requireNoError(t, db.Exec("UPDATE idempotency_keys SET response_status = 200, response_raw = ?", make([]byte, 800)).Error)
 			requireNoError(t, goose("up"))
 			requireWarnings(t, db, 0)
