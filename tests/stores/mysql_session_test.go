@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"log"
 	"strings"
 	"sync"
 	"testing"
@@ -229,6 +230,21 @@ func TestRejectionWithoutAutocommitLeavesNoTransaction(t *testing.T) {
 				}
 				requireNoError(t, db.Exec("ROLLBACK").Error)
 			})
+		}
+	})
+}
+
+func TestWorkerLogsThatAutocommitIsOff(t *testing.T) {
+	forEachBackend(t, mysqlBackends, func(t *testing.T, b backend) {
+		db := b.withoutAutocommit(t)
+		var logged strings.Builder
+		db.Logger = logger.New(log.New(&logged, "", 0), logger.Config{LogLevel: logger.Warn})
+		in, err := inbox.New(db, inbox.Config{})
+		requireNoError(t, err)
+		in.Handle("jobs", func(*gorm.DB, inbox.Message) error { return nil })
+		requireNoError(t, in.RunOnce(t.Context()))
+		if !strings.Contains(logged.String(), "autocommit") {
+			t.Errorf("got the log %q, want the setting", &logged)
 		}
 	})
 }

@@ -253,7 +253,7 @@ func wrapError(operation string, err error) error {
 // explainOpenTx names the likely cause if a transaction could not begin, because earlier statements have left one open.
 func explainOpenTx(err error) error {
 	if hasNumber(recognize(err), erTransactionOpen) {
-		return fmt.Errorf("%w; %s", err, sessionRule)
+		return fmt.Errorf("%w; %w", err, store.ErrSessionSettings)
 	}
 	return err
 }
