@@ -26,7 +26,7 @@ func (postgresDialect) openPool(r *Recorder) (*sql.DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	if isPipelined(r.userPool, config.Tracer) {
+	if pipehint.Supports(r.userPool) {
 		return pipeline.OpenDB(recordingConnector(r, config)), nil
 	}
 	return sql.OpenDB(recordingConnector(r, config)), nil
@@ -60,12 +60,6 @@ func recordingConnector(r *Recorder, config *pgx.ConnConfig) driver.Connector {
 
 // connectingContextKey marks the context of the statements that set up a connection. They are not those of the code under test.
 type connectingContextKey struct{}
-
-// isPipelined reports whether a pool sends batches. Package pipeline sends none that the pool's tracer would miss.
-func isPipelined(pool *sql.DB, tracer pgx.QueryTracer) bool {
-	_, tracesBatches := tracer.(pgx.BatchTracer)
-	return pipehint.Supports(pool) && (tracer == nil || tracesBatches)
-}
 
 func (postgresDialect) canOverlapHandlers(*Recorder) bool { return true }
 
