@@ -1,6 +1,7 @@
 package exactjson_test
 
 import (
+	"cmp"
 	"crypto/rand"
 	"database/sql"
 	"encoding/json"
@@ -37,7 +38,9 @@ func lostOf[T any](t testing.TB, original T) string {
 	return preserved
 }
 
-type box[T any] struct{ V T }
+type box[T any] struct {
+	V T `json:"V"`
+}
 
 type hidden[T any] struct {
 	V T `json:"-"`
@@ -107,7 +110,7 @@ type renamed struct {
 }
 
 type renamedJSON struct {
-	ID       int
+	ID       int    `json:"ID"`
 	Currency string `json:"currency_code"`
 }
 
@@ -117,8 +120,8 @@ func (r *renamed) UnmarshalJSON(text []byte) error { return json.Unmarshal(text,
 
 // account keeps its password only if it is not addressable.
 type account struct {
-	Password string
-	ClosedAt time.Time
+	Password string    `json:"Password"`
+	ClosedAt time.Time `json:"ClosedAt"`
 }
 
 func (a *account) MarshalJSON() ([]byte, error) {
@@ -137,9 +140,9 @@ type unstable struct {
 }
 
 type unstableJSON struct {
-	Nonce string
-	Tags  []string
-	At    time.Time
+	Nonce string    `json:"Nonce"`
+	Tags  []string  `json:"Tags"`
+	At    time.Time `json:"At"`
 }
 
 func (u unstable) MarshalJSON() ([]byte, error) {
@@ -170,6 +173,33 @@ func (c *wallClock) UnmarshalJSON(text []byte) (err error) {
 type oneWayByPointer money
 
 func (m *oneWayByPointer) MarshalJSON() ([]byte, error) { return json.Marshal(m.cents) }
+
+// milliseconds is a time with a format of its own.
+type milliseconds time.Time
+
+func (m milliseconds) MarshalJSON() ([]byte, error) {
+	return json.Marshal(time.Time(m).Format("2006-01-02T15:04:05.000Z07:00"))
+}
+
+func (m *milliseconds) UnmarshalJSON(text []byte) error { return (*time.Time)(m).UnmarshalJSON(text) }
+
+// labelled is a model whose pointer encodes it.
+type labelled struct{ ShippedAt time.Time }
+
+func (l *labelled) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"ShippedAt": l.ShippedAt, "Kind": "order"})
+}
+
+// defaulted fills in a field that its JSON leaves empty.
+type defaulted renamedJSON
+
+func (d defaulted) MarshalJSON() ([]byte, error) { return json.Marshal(renamedJSON(d)) }
+
+func (d *defaulted) UnmarshalJSON(text []byte) error {
+	err := json.Unmarshal(text, (*renamedJSON)(d))
+	d.Currency = cmp.Or(d.Currency, "USD")
+	return err
+}
 
 func TestLostNamesTheField(t *testing.T) {
 	t.Parallel()
@@ -254,6 +284,9 @@ func TestEqualValuesLoseNothing(t *testing.T) {
 		lostOf(t, unstable{Tags: map[string]bool{"a": true, "b": true, "c": true}, At: now.In(time.FixedZone("", 3600))}),
 		lostOf(t, wallClock{now.In(east)}),
 		lostOf(t, wallClock{time.Time{}.In(east)}),
+		lostOf(t, box[milliseconds]{milliseconds(time.Time{}.In(east))}),
+		lostOf(t, []labelled{{time.Time{}.In(west)}}),
+		lostOf(t, defaulted{ID: 7}),
 		lostOf(t, &guarded{Count: 7}),
 		lostOf(t, root),
 		lostOf(t, map[string]any{

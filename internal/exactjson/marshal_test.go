@@ -4,6 +4,7 @@ import (
 	"database/sql"
 	"encoding/json"
 	"math/big"
+	"slices"
 	"testing"
 	"time"
 
@@ -49,8 +50,25 @@ func TestMarshalKeepsTheInstantAndTheDate(t *testing.T) {
 		}
 		assertEncoding(t, sql.Null[time.Time]{V: at, Valid: true}, `{"V":`+want+`,"Valid":true}`)
 		assertEncoding(t, map[time.Time]any{at: at}, `{`+want+`:`+want+`}`)
+		assertEncoding(t, jsonMap{"at": at}, `{"at":`+want+`}`)
+		assertEncoding(t, &labelled{at}, `{"Kind":"order","ShippedAt":`+want+`}`)
 		assertEncoding(t, parcel{Stops: []*box[time.Time]{{at}, nil}}, `[{"V":`+want+`},null]`)
 	}
+}
+
+// item refers back to its list, which it does not encode.
+type item struct {
+	At       time.Time
+	Siblings []item
+}
+
+func (i item) MarshalJSON() ([]byte, error) { return i.At.MarshalJSON() }
+
+func TestMarshalSurvivesACycleThatIsNotEncoded(t *testing.T) {
+	t.Parallel()
+	items := []item{{At: time.Time{}.In(east)}}
+	items[0].Siblings = items
+	assertEncoding(t, items, `["0001-01-01T00:00:00Z"]`)
 }
 
 func TestMarshalCallsTheMethodsOfAPointer(t *testing.T) {
@@ -66,7 +84,7 @@ func TestMarshalIsOtherwiseLikePackageJSON(t *testing.T) {
 	}
 	unset := time.Time{}.In(east)
 	for _, v := range []any{
-		time.Now(), wallClock{unset}, account{Password: "secret"}, oneWayByPointer{7}, named{}, (*time.Time)(nil), (*byPointer)(nil),
+		time.Now(), wallClock{unset}, account{Password: "secret"}, oneWayByPointer{7}, named{money: money{7}}, (*time.Time)(nil), (*byPointer)(nil),
 		map[masked]string{"<": "\xff"}, box[json.Marshaler]{}, omitted[time.Time]{unset}, omitted[byPointer]{},
 		box[string]{unset.Format(time.RFC3339)},
 	} {
@@ -75,5 +93,18 @@ func TestMarshalIsOtherwiseLikePackageJSON(t *testing.T) {
 			t.Fatal(err)
 		}
 		assertEncoding(t, v, string(want))
+	}
+}
+
+func BenchmarkMarshal(b *testing.B) {
+	models := slices.Repeat([]gorm.Model{{ID: 7, CreatedAt: time.Now().In(time.FixedZone("", 3600))}}, 1000)
+	for name, marshal := range map[string]func(any) ([]byte, error){"exact": exactjson.Marshal, "standard": json.Marshal} {
+		b.Run(name, func(b *testing.B) {
+			for b.Loop() {
+				if _, err := marshal(models); err != nil {
+					b.Fatal(err)
+				}
+			}
+		})
 	}
 }
