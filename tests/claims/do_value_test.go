@@ -166,8 +166,8 @@ type cart struct {
 }
 
 type cartJSON struct {
-	Currency string
-	Total    int
+	Currency string `json:"Currency"`
+	Total    int    `json:"Total"`
 }
 
 func (c *cart) MarshalJSON() ([]byte, error) {
@@ -251,6 +251,7 @@ func requireValueRejected[T any](t *testing.T, db *gorm.DB, returned T, failure,
 		return returned, errors.Join(fixture.WriteOrder(tx), failure)
 	})
 	fixture.RequireError(t, err, want)
+	fixture.AssertDecision(t, err, idempotency.Retry)
 	if result != nil || !reflect.DeepEqual(any(got), any(zero)) || strings.Contains(err.Error(), "SECRET") {
 		t.Errorf("got %#v, %+v, %v; want the zero value, no result and an error without the secret", got, result, err)
 	}
