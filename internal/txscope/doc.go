@@ -27,7 +27,7 @@
 //
 // There are four exceptions:
 //
-//   - A write is rejected if its context or its goroutine is that of a handler in another transaction (two_handlers.go).
+//   - Under rule 1, a write is rejected if its context or its goroutine is that of a handler in another transaction.
 //   - After a handler has returned, its statements wait for its transaction to end. They then belong to the enclosing
 //     handler, or to none ([FromContext]). If the handler was rolled back, late writes are rejected (late.go).
 //   - A handler must not end its transaction or write to the idempotency_keys table (Router.checkAllowed).

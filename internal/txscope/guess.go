@@ -23,7 +23,7 @@ import (
 // It joins because it may be part of a fan-out, which would wait forever for a second connection if handlers held them all. A
 // worker's read therefore shares the handler's connection, and its timeout can end that connection.
 //
-// Each route into the handler's transaction waits with endsSoon. CheckSender, which the driver calls, covers all of them.
+// Each route into the handler's transaction waits with endsSoon. checkGuess, which the driver reaches, covers all of them.
 
 // GuessWait is how long a statement that is only guessed to be a handler's waits for that handler to end. It must outlast a slow
 // call to another service. The statement's deadline does not end the wait, because the delivery would then have to fail too.
@@ -55,8 +55,8 @@ func (s *Scope) isGuess(ctx context.Context) bool {
 	return marked || !slices.ContainsFunc(s.callerLineages(), lineage.Of(originalContext(ctx)).InRequestOf)
 }
 
-// CheckSender implements sharedtx.Supervisor.
-func (s *Scope) CheckSender(ctx context.Context, query string) error {
+// checkGuess returns an error if only a guess links a statement on the handler's pool to it, unless that is an early read.
+func (s *Scope) checkGuess(ctx context.Context, query string) error {
 	switch {
 	case !s.isGuess(ctx):
 		return nil
@@ -80,7 +80,7 @@ func (r Router) routeGuess(db *gorm.DB, op operation, handler *Scope) {
 	case handler.endsSoon():
 		r.route(db, op)
 	case isRead(db, op):
-		r.join(db, op, handler) // CheckSender decides.
+		r.join(db, op, handler) // checkGuess decides.
 	default:
 		_ = db.AddError(handler.rejectStatement(db, op, reasonGuess))
 	}
@@ -101,5 +101,5 @@ func RejectGuess(db *gorm.DB) error {
 	if s.endsSoon() {
 		return RejectGuess(db) // There may be an enclosing handler.
 	}
-	return s.CheckSender(ctx, "")
+	return s.checkGuess(ctx, "")
 }

@@ -12,8 +12,8 @@ import (
 // On PostgreSQL, a handler has the connection's level. At REPEATABLE READ its snapshot is that of the claim, so after a wait for a
 // lock, it would not see what the lock's holder has written. A lock therefore fails the delivery until the application has chosen a level.
 
-// checkIsolation refuses a statement that takes a lock, or runs under a mutex, at REPEATABLE READ.
-func (s *Scope) checkIsolation(ctx context.Context, query string) error {
+// CheckStatement implements sharedtx.Supervisor. It refuses a statement that takes a lock, or runs under a mutex, at REPEATABLE READ.
+func (s *Scope) CheckStatement(ctx context.Context, query string) error {
 	outermost := s.outermost()
 	isClaim := s.Tx == nil
 	if isClaim || !outermost.GuardsIsolation {

@@ -5,7 +5,6 @@ package gormtest_test
 import (
 	"context"
 	"crypto/rand"
-	"database/sql"
 	"errors"
 	"fmt"
 	"maps"
@@ -317,8 +316,6 @@ func TestPausedHandlerShowsASharedField(t *testing.T) {
 			})
 		}
 		fixture.AssertNoError(t, interleave(withContext))
-		if err := interleave(withField); !errors.Is(err, sql.ErrTxDone) {
-			t.Errorf("got %v, want the error of the second handler's ended transaction", err)
-		}
+		fixture.AssertError(t, interleave(withField), idempotency.ErrRefused)
 	}, testdb.RowLocks)
 }

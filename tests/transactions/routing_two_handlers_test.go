@@ -114,7 +114,6 @@ func TestWriteOfEitherOfTwoHandlersFailsBoth(t *testing.T) {
 		for name, write := range map[string]func(shared *gorm.DB) error{
 			"the owner's context": fixture.WriteOrder,
 			"no context":          func(shared *gorm.DB) error { return fixture.WriteOrder(shared.WithContext(context.Background())) },
-			"only the context":    func(shared *gorm.DB) error { return fixture.WriteOrder(db.WithContext(shared.Statement.Context)) },
 			"ConnPool":            func(shared *gorm.DB) error { return execRaw(shared, insertOrderSQL) },
 		} {
 			t.Run(name, func(t *testing.T) {
@@ -195,12 +194,15 @@ func TestIndependentDeliveryInsideAHandlerKeepsItsOwnWrites(t *testing.T) {
 					intentional := outer.WithContext(idempotency.WithoutScope(ctx))
 					return errors.Join(fixture.WriteOrder(tx), fixture.WriteOrder(intentional))
 				}),
-				fixture.ViaDo(independent, "with the outer context", func(tx *gorm.DB) error { return fixture.WriteOrder(tx.WithContext(ctx)) }),
+				fixture.ViaDo(independent, "with the outer context", func(tx *gorm.DB) error {
+					write := func() error { return fixture.WriteOrder(tx.WithContext(ctx)) }
+					return errors.Join(write(), fixture.OnGoroutine(write))
+				}),
 				fixture.WriteOrder(outer),
 			)
 		}))
 		fixture.AssertOrderCount(t, db, "e", 2)
-		fixture.AssertOrderCount(t, second, "e", 2)
+		fixture.AssertOrderCount(t, second, "e", 3)
 	})
 }
 
@@ -213,5 +215,25 @@ func TestWorkerOfOneHandlerWritesInTheTransactionOfAnother(t *testing.T) {
 			fixture.AssertNoError(t, fixture.ViaDo(db, "starter", func(*gorm.DB) error { return startWorker(t).run(fixture.WriteOrder, shared) }))
 		}))
 		fixture.AssertOrderCount(t, db, "e", 1)
+	}, testdb.RowLocks)
+}
+
+func TestHandlerRunsAJobWithTheContextOfAnother(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		for _, config := range chainSettings {
+			db := fixture.OpenDB(t, fixture.DBOptions{GORM: config})
+			deliver := func(handler func(*gorm.DB) error) error { return fixture.ViaDo(db, "owner", handler) }
+			fixture.AssertNoError(t, duringOwner(deliver, shareTx, func(shared *gorm.DB) {
+				job := db.WithContext(shared.Statement.Context)
+				fixture.AssertError(t, fixture.ViaDo(db, "runner", func(*gorm.DB) error {
+					for _, write := range lateWrites {
+						fixture.AssertNoError(t, write(job))
+					}
+					return fixture.ErrRollback
+				}), fixture.ErrRollback)
+			}))
+			fixture.AssertOrderCount(t, db, "e", int64(len(lateWrites)))
+		}
 	}, testdb.RowLocks)
 }
