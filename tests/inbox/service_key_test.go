@@ -244,3 +244,16 @@ func TestFailureThatIsRecordedLateDoesNotMakeTheCallRecent(t *testing.T) {
 		requireContains(t, c.onlyDeadLetter().LastError, forgottenKey)
 	}, testdb.SQLite)
 }
+
+func TestShutdownDuringACallKeepsThePreviousError(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		c := newCaller(t, inbox.Config{ShutdownTimeout: time.Millisecond})
+		c.add("a")
+		c.exec("UPDATE idempotency_keys_inbox SET last_error = 'connection refused'")
+		unfinishedCalls["shutdown"](c)
+		c.passTime(day)
+		c.runOnce()
+		requireContains(t, c.onlyDeadLetter().LastError, "connection refused")
+	})
+}
