@@ -6,7 +6,7 @@ go 1.27.0
 require (
 	github.com/gin-gonic/gin v1.13.0
 	github.com/gofiber/fiber/v3 v3.7.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20270109233657-107fbe5dccee
+	github.com/gorm-idempotency/idempotency v0.0.0-20270110042509-3272fa65ab56
 	github.com/gorm-idempotency/idempotency/contrib/idempotencyecho v0.0.0
 	github.com/gorm-idempotency/idempotency/contrib/idempotencyecho4 v0.0.0
 	github.com/gorm-idempotency/idempotency/contrib/idempotencyfiber v0.0.0

@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencyecho
 go 1.27.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20270109233657-107fbe5dccee
+	github.com/gorm-idempotency/idempotency v0.0.0-20270110042509-3272fa65ab56
 	github.com/labstack/echo/v5 v5.5.0
 	gorm.io/gorm v1.31.2
 )

@@ -4,7 +4,7 @@ go 1.27.0
 
 require (
 	github.com/gofiber/fiber/v3 v3.7.0
-	github.com/gorm-idempotency/idempotency v0.0.0-20270109233657-107fbe5dccee
+	github.com/gorm-idempotency/idempotency v0.0.0-20270110042509-3272fa65ab56
 	gorm.io/gorm v1.31.2
 )
 

@@ -3,7 +3,7 @@ module github.com/gorm-idempotency/idempotency/contrib/idempotencygrpc
 go 1.27.0
 
 require (
-	github.com/gorm-idempotency/idempotency v0.0.0-20270109233657-107fbe5dccee
+	github.com/gorm-idempotency/idempotency v0.0.0-20270110042509-3272fa65ab56
 	github.com/jackc/pgx/v5 v5.14.1
 	google.golang.org/grpc v1.86.0
 	google.golang.org/protobuf v1.36.12
