@@ -246,17 +246,6 @@ func (r *request) withMutex(m *mutex, code func() error) error {
 	return code()
 }
 
-// withLock is withMutex with idempotency.Lock.
-func (r *request) withLock(m *mutex, code func() error) error {
-	defer r.step()
-	r.willLock(m)
-	return withLock(r.ctx, m, func() error {
-		r.hasLocked(m)
-		r.step()
-		return code()
-	})
-}
-
 // onWorker submits a job to the shared worker, and waits for its result.
 func (r *request) onWorker(job func() error) error {
 	return r.withMutex(&r.workerBusy, func() error {

@@ -178,16 +178,9 @@ func replay(tx *gorm.DB, status int, body []byte) error {
 
 func deliverLocked(ctx context.Context, db *idempotency.DB, mu sync.Locker, id string, body []byte,
 	handler func(*gorm.DB) error) (*idempotency.Result, error) {
-	unlock := idempotency.Lock(ctx, mu)
-	defer unlock()
-	// Add no other work here: outside the handler, locking mu again blocks forever.
+	mu.Lock()
+	defer mu.Unlock()
 	return db.WithContext(ctx).Idempotent("shop", id, body, handler)
-}
-
-func withLock(ctx context.Context, mu sync.Locker, criticalSection func() error) error {
-	unlock := idempotency.Lock(ctx, mu) // For a read lock, pass mu.RLocker().
-	defer unlock()
-	return criticalSection()
 }
 
 func newDeliver(newRequest func(event int) *http.Request) gormtest.Deliver {

@@ -30,25 +30,26 @@ var referenceScenarios = []scenario{{
 	name:   "keeping a mutex",
 	totals: map[string]int64{payments: 2, ledgerTotal: 20},
 	remedies: []program{
-		{name: "deliverLocked", code: payUnderLock(appendToLedger), deliver: deliverWithLock},
-		{name: "deliverLocked and a row lock", code: payUnderLock(addPrintedEntry), deliver: deliverWithLock},
-		{name: "deliverLocked at REPEATABLE READ", code: payUnderLock(appendToLedger), deliver: deliverWithLock, isolation: sql.LevelRepeatableRead},
+		{name: "deliverLocked", code: payInTwoForms(appendToLedger), deliver: deliverWithMutex},
+		{name: "deliverLocked and a row lock", code: payInTwoForms(addPrintedEntry), deliver: deliverWithMutex},
+		{name: "deliverLocked at REPEATABLE READ", code: payInTwoForms(appendToLedger), deliver: deliverWithMutex, isolation: sql.LevelRepeatableRead},
 	},
 	twins: []program{
-		{name: "Lock after a foreign key", code: payUnderLock(addPrintedEntry), faults: byHanging},
-		{name: "Lock at REPEATABLE READ", code: payUnderLock(appendToLedger), isolation: sql.LevelRepeatableRead, needs: onPostgreSQL, faults: silently},
+		{name: "inside the handler", code: payUnderMutex(appendToLedger), faults: silently},
+		{
+			name:     "unwrapped code without the mutex",
+			code:     plain(insertPayment, appendToLedger),
+			deliver:  deliverWithMutex,
+			pairings: []pairing{handlerAndUnwrapped},
+			faults:   silently,
+		},
 	},
-}, {
-	name:     "several mutexes",
-	totals:   map[string]int64{balance: 20},
-	remedies: []program{{name: "all at the start", code: underBothLocks(creditUnderEachLock)}},
-	twins:    []program{{name: "in opposite order", code: creditUnderEachLock, pairings: []pairing{twoHandlers}, faults: byDeadlock}},
 }, {
 	name:   "lock in another service",
 	totals: map[string]int64{payments: 2, ledgerTotal: 20},
 	remedies: []program{{
 		name: "around the whole call",
-		code: inHandlersOnly(plain(insertPayment, appendToLedger), payUnderMutex(appendToLedger)),
+		code: payInTwoForms(appendToLedger),
 		deliver: func(r *request, handler func(*gorm.DB) error) error {
 			return r.withMutex(&r.mutexes[0], func() error { return deliverPlainly(r, handler) })
 		},
@@ -95,14 +96,12 @@ func TestReferenceOnLocksAndWorkers(t *testing.T) {
 
 var payWithoutRemedies = plain(insertPayment, readAndSave, appendToLedger)
 
-// payUnderLock is payUnderMutex with idempotency.Lock.
-func payUnderLock(ledger store) func(*request) error {
-	return plain(insertPayment, func(db *gorm.DB, r *request) error {
-		return r.withLock(&r.mutexes[0], func() error { return ledger(db, r) })
-	})
+// payInTwoForms is the unlocked form of a payment in handlers, and the locked form in other code.
+func payInTwoForms(ledger store) func(*request) error {
+	return inHandlersOnly(plain(insertPayment, ledger), payUnderMutex(ledger))
 }
 
-func deliverWithLock(r *request, handler func(*gorm.DB) error) error {
+func deliverWithMutex(r *request, handler func(*gorm.DB) error) error {
 	mu := &r.mutexes[0]
 	r.willLock(mu)
 	_, err := deliverLocked(r.ctx, idempotency.Wrap(r.gormDB), mu, r.eventID, nil, func(tx *gorm.DB) error {
@@ -110,23 +109,6 @@ func deliverWithLock(r *request, handler func(*gorm.DB) error) error {
 		return handler(tx)
 	})
 	return err
-}
-
-// creditUnderEachLock takes the two mutexes one after the other. The two requests start with different ones.
-func creditUnderEachLock(r *request) error {
-	return errors.Join(
-		r.withLock(&r.mutexes[r.number], func() error { return readWallet(r.db(), r) }),
-		r.withLock(&r.mutexes[1-r.number], func() error { return creditAtomically(r.db(), r) }),
-	)
-}
-
-// underBothLocks begins a handler by locking both mutexes. Unwrapped code stays as it is.
-func underBothLocks(code func(*request) error) func(*request) error {
-	return inHandlersOnly(func(r *request) error {
-		return r.withLock(&r.mutexes[0], func() error {
-			return r.withLock(&r.mutexes[1], func() error { return code(r) })
-		})
-	}, code)
 }
 
 func takeAdvisoryLock(db *gorm.DB, _ *request) error {

@@ -28,23 +28,26 @@ func eachEntryPointConcurrently(t *testing.T, test func(t *testing.T, enter fixt
 	}, needs...)
 }
 
-// The handler holds the only connection and a mutex, and waits for a worker that needs both.
+// The handler holds the only connection, and waits for a worker that needs it.
 func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 	t.Parallel()
 	eachEntryPointConcurrently(t, func(t *testing.T, enter fixture.EntryPoint) {
-		store := &fixture.WalletStore{DB: fixture.OpenWallets(t, fixture.DBOptions{MaxConns: 1, Config: withHandlerTimeout})}
+		db := fixture.OpenWallets(t, fixture.DBOptions{MaxConns: 1, Config: withHandlerTimeout})
+		credit := func(ctx context.Context) error {
+			return db.WithContext(ctx).Transaction(func(tx *gorm.DB) error { return fixture.CreditWallet(tx, 1) })
+		}
 		blocked := make(chan struct{})
 		worked := make(chan struct{})
 		go func() {
 			defer close(worked)
 			<-blocked
-			fixture.AssertNoError(t, store.Credit(t.Context()))
+			fixture.AssertNoError(t, credit(t.Context()))
 		}()
-		err := enter(store.DB, "e", func(tx *gorm.DB) error {
-			_ = store.Credit(tx.Statement.Context)
+		err := enter(db, "e", func(tx *gorm.DB) error {
+			_ = credit(tx.Statement.Context)
 			close(blocked)
 			fixture.RequireClosed(t, worked, "the worker gets the connection")
-			if fixture.WriteOrder(fixture.GlobalHandle(store.DB, tx)) == nil {
+			if fixture.WriteOrder(fixture.GlobalHandle(db, tx)) == nil {
 				t.Error("a write succeeded after the timeout")
 			}
 			return nil
@@ -53,9 +56,9 @@ func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 		if idempotency.Transient(err) || !idempotency.Retryable(err) {
 			t.Errorf("got %v, want an error that is retryable but not transient", err)
 		}
-		fixture.AssertBalance(t, store.DB, 1, 1)
-		fixture.AssertOrderCount(t, store.DB, "e", 0)
-		fixture.AssertKeyCount(t, store.DB, "s", 0)
+		fixture.AssertBalance(t, db, 1, 1)
+		fixture.AssertOrderCount(t, db, "e", 0)
+		fixture.AssertKeyCount(t, db, "s", 0)
 	})
 }
 

@@ -136,8 +136,8 @@ func TestHammerPassesAMutexAroundTheDelivery(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		var mu sync.Mutex
 		runHammer(t, fixture.OpenWallets(t, fixture.DBOptions{}), func(ctx context.Context, db *gorm.DB, event int) (any, error) {
-			unlock := idempotency.Lock(ctx, &mu)
-			defer unlock()
+			mu.Lock()
+			defer mu.Unlock()
 			return creditsInHandler(ctx, db, event)
 		}).assertPassed(t)
 	})

@@ -95,18 +95,14 @@ func creditForUpdate(db *gorm.DB) error {
 	})
 }
 
-// creditWithMutex returns a store that has its own mutex, and locks it with lock.
-func creditWithMutex(lock func(context.Context, sync.Locker) (unlock func())) func(*gorm.DB) error {
+// creditWithMutex returns a store that has its own mutex.
+func creditWithMutex() func(*gorm.DB) error {
 	var mu sync.Mutex
 	return func(db *gorm.DB) error {
-		defer lock(db.Statement.Context, &mu)()
+		mu.Lock()
+		defer mu.Unlock()
 		return readAndSave(db)
 	}
-}
-
-func plainLock(_ context.Context, mu sync.Locker) (unlock func()) {
-	mu.Lock()
-	return mu.Unlock
 }
 
 // The same store runs in the held event, and in each kind of other code. The database shows every wait here.
@@ -126,7 +122,7 @@ func TestOverlapShowsRacesAndPassesTheirRemedies(t *testing.T) {
 			wantBalance int
 		}{
 			"race: read and save":    {store: readAndSave, wantBalance: 1},
-			"race: plain mutex":      {store: creditWithMutex(plainLock), wantBalance: 1},
+			"race: plain mutex":      {store: creditWithMutex(), wantBalance: 1},
 			"race: status check":     {store: creditOnce, wantBalance: 2},
 			"remedy: atomic":         {store: atomicAdd, wantBalance: 2},
 			"remedy: FOR UPDATE":     {store: creditForUpdate, wantBalance: 2},
@@ -153,8 +149,15 @@ func TestOverlapReleasesTheCommitForAMutex(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		db := fixture.OpenWallets(t, fixture.DBOptions{MaxConns: 3})
-		store := creditWithMutex(idempotency.Lock)
-		outcome := runOverlap(t, db, asEvent(db, "first", store), asEvent(db, "second", store))
+		var mu sync.Mutex
+		underMutex := func(id string) overlapFunc {
+			return func(ctx context.Context) error {
+				mu.Lock()
+				defer mu.Unlock()
+				return asEvent(db, id, readAndSave)(ctx)
+			}
+		}
+		outcome := runOverlap(t, db, underMutex("first"), underMutex("second"))
 		outcome.requireSuccess(t)
 		fixture.AssertBalance(t, db, 1, 2)
 		if !strings.Contains(outcome.log, "mutex") {

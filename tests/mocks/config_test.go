@@ -4,7 +4,6 @@ import (
 	"context"
 	"database/sql"
 	"fmt"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -39,20 +38,6 @@ func TestMockNeedsTheSameExpectationsAtEveryLevel(t *testing.T) {
 		m.expectWrite()
 		won.Commits()
 		m.requireNoError(m.deliver(write, idempotency.WithTxOptions(&sql.TxOptions{Isolation: sql.LevelSerializable})))
-	})
-}
-
-// At an unknown level, MySQL's queries under a mutex would get a locking clause.
-func TestMockWithoutALevelRunsAtReadCommitted(t *testing.T) {
-	t.Parallel()
-	passes(t, "a read under Lock", func(m *mockTest) {
-		won := m.claim().Won()
-		m.mock.ExpectQuery("FROM .orders.$").WillReturnRows(m.mock.NewRows([]string{"id"}))
-		won.Commits()
-		m.requireNoError(m.deliver(func(tx *gorm.DB) error {
-			defer idempotency.Lock(tx.Statement.Context, new(sync.Mutex))()
-			return read(tx)
-		}))
 	})
 }
 

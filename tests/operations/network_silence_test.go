@@ -250,11 +250,9 @@ func TestReadTimeoutEndsADeliveryOnASilentConnection(t *testing.T) {
 				config.ReadTimeout = 5 * time.Minute
 				inSilentApp(t, config.FormatDSN(), idempotency.Config{HandlerTimeout: time.Second}, func(t *testing.T, a *silentApp) {
 					a.Pool.SetMaxOpenConns(1)
-					var mu sync.Mutex
 					result := make(chan error, 1)
 					go func() {
 						_, err := idempotency.Do(a.db, "shop", "1", nil, func(tx *gorm.DB) error {
-							defer idempotency.Lock(tx.Statement.Context, &mu)()
 							a.SilenceAt(c.request)
 							return c.result
 						})
@@ -264,14 +262,8 @@ func TestReadTimeoutEndsADeliveryOnASilentConnection(t *testing.T) {
 					time.Sleep(time.Minute)
 					_, err := idempotency.Do(a.db, "shop", "1", nil, fixture.NoopHandler)
 					fixture.RequireError(t, err, idempotency.ErrInFlight)
-					if mu.TryLock() {
-						t.Fatal("the mutex was released early, so the reference is out of date")
-					}
 
 					fixture.RequireError(t, requireReturns(t, func() error { return <-result }), c.want)
-					if !mu.TryLock() {
-						t.Error("the mutex is still locked")
-					}
 					_, err = idempotency.Do(a.db, "shop", "1", nil, fixture.NoopHandler)
 					fixture.RequireNoError(t, err)
 				})

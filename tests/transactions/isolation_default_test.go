@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -114,10 +113,6 @@ func TestLockAtRepeatableReadIsRefusedUntilALevelIsChosen(t *testing.T) {
 			"parent row":    inOrder("SELECT * FROM wallets WHERE id = 1 FOR UPDATE"),
 			"advisory lock": inOrder("SELECT pg_advisory_xact_lock(1)"),
 			"table":         inOrder("SET LOCAL lock_timeout = 1000; LOCK TABLE wallets"),
-			"mutex": func(tx *gorm.DB) error {
-				defer idempotency.Lock(tx.Statement.Context, new(sync.Mutex))()
-				return fixture.CreditWallet(tx, 1)
-			},
 		} {
 			t.Run(name, func(t *testing.T) {
 				db, logs := openUnchosen(t, dsn)

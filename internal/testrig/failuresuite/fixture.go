@@ -190,21 +190,6 @@ func visit(db *gorm.DB, id uint) error {
 
 func find(db *gorm.DB, id uint) error { return db.Take(&customer{}, id).Error }
 
-// lockInCycle locks two mutexes in the handler of ctx, while code outside it locks them in the opposite order.
-func lockInCycle(ctx context.Context) {
-	var first, second sync.Mutex
-	idempotency.Lock(ctx, &first)() // The handler keeps it until its transaction ends.
-	hasSecond := make(chan struct{})
-	go func() {
-		outside := idempotency.WithoutScope(ctx)
-		defer idempotency.Lock(outside, &second)()
-		close(hasSecond)
-		idempotency.Lock(outside, &first)()
-	}()
-	<-hasSecond
-	idempotency.Lock(ctx, &second)()
-}
-
 // onSQLTx runs use on the handler's *sql.Tx.
 func onSQLTx(tx *gorm.DB, use func(*sql.Tx) error) error {
 	raw, err := idempotency.Tx(tx)
