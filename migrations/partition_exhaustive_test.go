@@ -49,7 +49,7 @@ func TestExactlyOnceDuringSwitchToPartitions(t *testing.T) {
 			// deliver retries an event until it succeeds.
 			deliver := func(db *gorm.DB, event string, handle func() error) {
 				err := errors.New("not sent")
-				for tries := 0; err != nil && idempotency.Retryable(err) && tries < 20; tries++ {
+				for tries := 0; err != nil && idempotency.Decide(err) != idempotency.DeadLetter && tries < 20; tries++ {
 					_, err = idempotency.Do(db, "s", event, nil, func(tx *gorm.DB) error {
 						return errors.Join(tx.Exec("INSERT INTO orders VALUES (?)", event).Error, handle())
 					}, idempotency.WithTxOptions(&sql.TxOptions{Isolation: variant.level}))

@@ -229,7 +229,7 @@ func (i *incident) redeliver(ids []string) {
 		} else {
 			_, err = idempotency.Do(i.db, message.Source, id, message.Body, func(tx *gorm.DB) error { return i.handle(tx, message) })
 		}
-		if err != nil && !idempotency.Retryable(err) {
+		if idempotency.Decide(err) == idempotency.DeadLetter {
 			i.t.Error(err)
 		}
 	}

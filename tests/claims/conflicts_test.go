@@ -131,7 +131,7 @@ func TestTranslateErrorPreservesDatabaseErrors(t *testing.T) {
 					id := operation + " " + code
 					deliver := func(db *gorm.DB) error {
 						_, err := idempotency.Do(db, "s", id, nil, fixture.PlaceOrder("e"))
-						if fixture.DriverErrorCode(err) != code || errors.Is(err, idempotency.ErrSchema) || !idempotency.Retryable(err) {
+						if fixture.DriverErrorCode(err) != code || errors.Is(err, idempotency.ErrSchema) || !fixture.IsRedelivered(err) {
 							t.Errorf("%s, translated %t: got %v, want a retryable driver error with that code",
 								id, translated, err)
 						}

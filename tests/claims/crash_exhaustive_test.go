@@ -70,7 +70,7 @@ func TestConnectionLossAtEveryStep(t *testing.T) {
 							if mayHaveCommitted && err != nil && !errors.Is(err, idempotency.ErrOutcomeUnknown) {
 								t.Errorf("request %d: got %v, want ErrOutcomeUnknown", step, err)
 							}
-							if err != nil && !idempotency.Retryable(err) {
+							if err != nil && !fixture.IsRedelivered(err) {
 								t.Errorf("request %d: got %v, want a retryable error", step, err)
 							}
 							fixture.RequireNoError(t, deliver(direct))

@@ -281,7 +281,7 @@ func TestDoValueWithUndecodableStoredResponse(t *testing.T) {
 				return receipt{}, fixture.MustNotRun(t)(tx)
 			})
 			isReplay := result != nil && result.Replayed
-			isPermanentErr := err != nil && !idempotency.Retryable(err)
+			isPermanentErr := idempotency.Decide(err) == idempotency.DeadLetter
 			if !isReplay || !isPermanentErr || !reflect.DeepEqual(value, receipt{}) {
 				t.Fatalf("%s: got %+v, %+v, %v; want a Result and an error", id, value, result, err)
 			}

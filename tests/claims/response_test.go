@@ -124,7 +124,7 @@ func TestInvalidResponsesAreRejectedBeforeAnySQL(t *testing.T) {
 				result, err := idempotency.Do(db, "returns", id, nil, func(tx *gorm.DB) error {
 					return errors.Join(tx.Create(&fixture.Order{Event: "rolled back"}).Error, respond(tx))
 				})
-				if result != nil || !errors.Is(err, want) || !idempotency.Retryable(err) {
+				if result != nil || !errors.Is(err, want) || !fixture.IsRedelivered(err) {
 					t.Errorf("%s: got %+v, %v; want only %v, which is retryable", id, result, err, want)
 				}
 				fixture.AssertNoKey(t, db, "returns", id)

@@ -111,7 +111,7 @@ func TestSystemicFailureBoundsBisection(t *testing.T) {
 					t.Errorf("got %d handler calls, want at most 20", calls)
 				}
 				for i, result := range results {
-					if !idempotency.Retryable(result.Err) {
+					if !fixture.IsRedelivered(result.Err) {
 						t.Fatalf("event %d: got %v, want a retryable error", i, result.Err)
 					}
 				}

@@ -85,7 +85,7 @@ func TestBatchStopsAtChunkThatCannotBeRetried(t *testing.T) {
 				return fixture.PlaceOrders(tx, fresh)
 			}, idempotency.WithWait(0))
 			for i, result := range results {
-				if !idempotency.Retryable(result.Err) {
+				if !fixture.IsRedelivered(result.Err) {
 					t.Fatalf("%s: event %d: got %v, want a retryable error", name, i, result.Err)
 				}
 			}

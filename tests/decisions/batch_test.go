@@ -35,7 +35,7 @@ func TestBatchReportsOutcomePerEvent(t *testing.T) {
 			return fixture.PlaceOrders(tx, events)
 		}, idempotency.WithWait(time.Millisecond))
 		fixture.AssertOutcomes(t, results, "new replayed held new invalid new mismatch replayed mismatch replayed")
-		if !errors.Is(err, idempotency.ErrInFlight) || !idempotency.Retryable(err) || !strings.Contains(err.Error(), "4 of 10 events") {
+		if !errors.Is(err, idempotency.ErrInFlight) || !fixture.IsRedelivered(err) || !strings.Contains(err.Error(), "4 of 10 events") {
 			t.Errorf("got error %v, want a retryable ErrInFlight that counts 4 of 10 events", err)
 		}
 		if ids := fmt.Sprintf("%s", fresh); ids != "[{z } {ß日本 } {a 1}]" {

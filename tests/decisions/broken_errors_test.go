@@ -93,8 +93,8 @@ func TestNoErrorMakesADecisionPanic(t *testing.T) {
 	t.Parallel()
 	eachAwkwardError(t, func(t *testing.T, awkward error) {
 		fixture.AssertDecision(t, awkward, idempotency.Retry)
-		if !idempotency.Retryable(awkward) || idempotency.Transient(awkward) || idempotency.TransientError(t.Context(), awkward) != nil {
-			t.Error("want a retryable error that is not transient")
+		if idempotency.Transient(awkward) || idempotency.TransientError(t.Context(), awkward) != nil {
+			t.Error("want an error that is not transient")
 		}
 		fixture.AssertDecision(t, idempotency.Permanent(awkward), idempotency.DeadLetter)
 		response := httptest.NewRecorder()

@@ -16,27 +16,31 @@ import (
 	"github.com/gorm-idempotency/idempotency/tests/fixture"
 )
 
-// Retryable reports whether a redelivery could succeed. Each typed error matches its own sentinel and no other.
-func TestRetryable(t *testing.T) {
+func TestDecideOnTheExportedErrors(t *testing.T) {
 	t.Parallel()
-	for want, all := range map[bool][]error{
-		false: {
-			nil, idempotency.ErrDigestMismatch, &idempotency.DigestMismatchError{}, idempotency.ErrInvalidKey, &idempotency.InvalidKeyError{},
+	for want, all := range map[idempotency.Decision][]error{
+		idempotency.DeadLetter: {
+			idempotency.ErrDigestMismatch, &idempotency.DigestMismatchError{}, idempotency.ErrInvalidKey, &idempotency.InvalidKeyError{},
 		},
-		true: {
-			errors.New("the handler's"), context.Canceled, context.DeadlineExceeded, idempotency.ErrInFlight, idempotency.ErrOutcomeUnknown,
-			idempotency.ErrSchema, idempotency.ErrInvalidConfig, &idempotency.ConfigError{}, idempotency.ErrRefused, &idempotency.RefusedError{},
-			idempotency.ErrAlreadyResponded, idempotency.ErrReentrant, idempotency.ErrNoScope, idempotency.ErrNotRegistered, idempotency.ErrUnsupported,
+		idempotency.Retry: {
+			errors.New("the handler's"), context.Canceled, context.DeadlineExceeded, idempotency.ErrRefused, &idempotency.RefusedError{},
+			idempotency.ErrAlreadyResponded, idempotency.ErrReentrant, idempotency.ErrNoScope,
 			idempotency.ErrInvalidResponse, idempotency.ErrResponseTooLarge,
+		},
+		idempotency.Pause: {
+			idempotency.ErrInFlight, idempotency.ErrOutcomeUnknown, idempotency.ErrSchema, idempotency.ErrInvalidConfig, &idempotency.ConfigError{},
+			idempotency.ErrNotRegistered, idempotency.ErrUnsupported,
 		},
 	} {
 		for _, err := range all {
-			wrappedDiffers := err != nil && idempotency.Retryable(fmt.Errorf("wrapped: %w", err)) != want
-			if idempotency.Retryable(err) != want || wrappedDiffers {
-				t.Errorf("Retryable(%v) = %t, want %t", err, !want, want)
-			}
+			fixture.AssertDecision(t, err, want)
+			fixture.AssertDecision(t, fmt.Errorf("wrapped: %w", err), want)
 		}
 	}
+}
+
+func TestTypedErrorMatchesOnlyItsOwnSentinel(t *testing.T) {
+	t.Parallel()
 	sentinels := []error{idempotency.ErrDigestMismatch, idempotency.ErrInvalidKey, idempotency.ErrInvalidConfig, idempotency.ErrRefused}
 	for i, err := range []error{
 		&idempotency.DigestMismatchError{}, &idempotency.InvalidKeyError{}, &idempotency.ConfigError{}, &idempotency.RefusedError{},

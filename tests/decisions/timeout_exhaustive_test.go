@@ -53,7 +53,7 @@ func TestHandlerTimeoutBreaksADeadlock(t *testing.T) {
 			return nil
 		})
 		fixture.RequireFailure(t, err, idempotency.ErrHandlerTimeout)
-		if idempotency.Transient(err) || !idempotency.Retryable(err) {
+		if idempotency.Transient(err) || !fixture.IsRedelivered(err) {
 			t.Errorf("got %v, want an error that is retryable but not transient", err)
 		}
 		fixture.AssertBalance(t, db, 1, 1)

@@ -73,7 +73,7 @@ func TestCrashPointsFailsAPermanentErrorThatLosesTheEvent(t *testing.T) {
 		return httptest.NewRequest(http.MethodPost, fmt.Sprint("/?", event), nil)
 	}
 	testdb.Each(t, func(t *testing.T) {
-		const want = "not Retryable, but was not committed, when the connection broke .* SELECT .*wallets"
+		const want = "but was not committed, when the connection broke .* SELECT .*wallets"
 		runCrashPoints(t, deliver).assertFailure(t, want)
 		runCrashPoints(t, afterAnotherCall).assertFailure(t, want)
 		runCrashPoints(t, gormtest.Serve(endpoint, request)).assertFailure(t, "acknowledged but not committed")

@@ -136,7 +136,7 @@ func TestUnusableTableReturnsErrSchema(t *testing.T) {
 				deliver(joined):                          advice,
 			} {
 				fixture.RequireError(t, err, idempotency.ErrSchema)
-				if !strings.Contains(err.Error(), want) || !idempotency.Retryable(err) {
+				if !strings.Contains(err.Error(), want) || !fixture.IsRedelivered(err) {
 					t.Errorf("got error %q, want a retryable one that contains %q", err, want)
 				}
 			}

@@ -97,7 +97,7 @@ func TestWorkersTimeoutFailsTheHandlerUnlessItHasWithoutScope(t *testing.T) {
 				return fixture.WriteOrder(tx)
 			})
 		}
-		if err := deliver(context.Background(), "e"); !idempotency.Retryable(err) {
+		if err := deliver(context.Background(), "e"); !fixture.IsRedelivered(err) {
 			t.Errorf("got %v, want an error that asks for a retry", err)
 		}
 		fixture.AssertNoKey(t, db, "s", "e")
