@@ -23,13 +23,13 @@ func TestDecideOnTheExportedErrors(t *testing.T) {
 			idempotency.ErrDigestMismatch, &idempotency.DigestMismatchError{}, idempotency.ErrInvalidKey, &idempotency.InvalidKeyError{},
 		},
 		idempotency.Retry: {
-			errors.New("the handler's"), context.Canceled, context.DeadlineExceeded, idempotency.ErrRefused, &idempotency.RefusedError{},
+			errors.New("the handler's"), context.DeadlineExceeded, idempotency.ErrRefused, &idempotency.RefusedError{},
 			idempotency.ErrAlreadyResponded, idempotency.ErrReentrant, idempotency.ErrNoScope,
 			idempotency.ErrInvalidResponse, idempotency.ErrResponseTooLarge,
 		},
 		idempotency.Pause: {
 			idempotency.ErrInFlight, idempotency.ErrOutcomeUnknown, idempotency.ErrSchema, idempotency.ErrInvalidConfig, &idempotency.ConfigError{},
-			idempotency.ErrNotRegistered, idempotency.ErrUnsupported,
+			idempotency.ErrNotRegistered, idempotency.ErrUnsupported, context.Canceled,
 		},
 	} {
 		for _, err := range all {
