@@ -67,10 +67,13 @@ func TestGodocExamples(t *testing.T) {
 	for name := range readFiles(t, head, patterns...) {
 		replacements[filepath.Join(head.source, name)] = ""
 	}
+	examples, broken := compilingExamples(t, readFiles(t, lastRelease, patterns...))
 	packages := make(map[string]bool)
 	want := 0
-	for name, text := range readFiles(t, lastRelease, patterns...) {
-		replacements[filepath.Join(head.source, name)] = filepath.Join(lastRelease.source, name)
+	for name, text := range examples {
+		replacement := filepath.Join(t.TempDir(), path.Base(name))
+		requireNoError(t, os.WriteFile(replacement, []byte(text), 0o600))
+		replacements[filepath.Join(head.source, name)] = replacement
 		packages["./"+path.Dir(name)] = true
 		want += strings.Count(text, "// Output:")
 	}
@@ -90,7 +93,50 @@ func TestGodocExamples(t *testing.T) {
 		t.Fatalf("%d examples have finished, want %d:\n%s%v", finished, want, printed, err)
 	}
 	t.Log(printed)
-	requireOnlyExceptions(t, failed)
+	requireOnlyExceptions(t, slices.Concat(broken, failed))
+}
+
+// compilingExamples returns the files without the examples that have type errors, and those errors. One such example would
+// keep the others of its package from running.
+func compilingExamples(t *testing.T, texts map[string]string) (remaining map[string]string, broken []string) {
+	t.Helper()
+	files := token.NewFileSet()
+	packages := make(map[string][]*ast.File)
+	for name, text := range texts {
+		file, err := parser.ParseFile(files, name, text, parser.SkipObjectResolution)
+		requireNoError(t, err)
+		packages[path.Dir(name)] = append(packages[path.Dir(name)], file)
+	}
+	programs := slices.Collect(maps.Values(packages))
+	problems := typeErrors(t, ".", files, programs...)
+
+	remaining = maps.Clone(texts)
+	for _, problem := range problems {
+		example := exampleAt(slices.Concat(programs...), problem.Pos)
+		if example == nil {
+			continue // The go command reports the error, unless a test file of the checkout declares the missing name.
+		}
+		start := files.Position(example.Pos())
+		end := files.Position(example.End())
+		code := texts[start.Filename][start.Offset:end.Offset]
+		remaining[start.Filename] = strings.Replace(remaining[start.Filename], code, "", 1)
+		broken = append(broken, example.Name.Name+": "+problem.Msg)
+	}
+	return remaining, broken
+}
+
+// exampleAt returns the example that contains a position, or nil.
+func exampleAt(files []*ast.File, position token.Pos) *ast.FuncDecl {
+	for _, file := range files {
+		for _, declaration := range file.Decls {
+			function, isFunction := declaration.(*ast.FuncDecl)
+			isExample := isFunction && strings.HasPrefix(function.Name.Name, "Example")
+			if isExample && function.Pos() <= position && position < function.End() {
+				return function
+			}
+		}
+	}
+	return nil
 }
 
 // The Go blocks in the manual of the last release compile. Most are excerpts, which cannot run.
@@ -144,8 +190,17 @@ func runGo(t *testing.T, dir string, args ...string) string {
 	return printed
 }
 
-// compile returns the type errors of programs, which import the packages of the checkout's module in dir.
+// compile returns the messages of typeErrors, each with its position.
 func compile(t *testing.T, dir string, files *token.FileSet, programs ...[]*ast.File) (broken []string) {
+	t.Helper()
+	for _, problem := range typeErrors(t, dir, files, programs...) {
+		broken = append(broken, problem.Error())
+	}
+	return broken
+}
+
+// typeErrors returns the type errors of programs, which import the packages of the checkout's module in dir.
+func typeErrors(t *testing.T, dir string, files *token.FileSet, programs ...[]*ast.File) (problems []types.Error) {
 	t.Helper()
 	config := types.Config{Importer: newImporter(t, dir, slices.Concat(programs...)), Error: func(err error) {
 		var problem types.Error
@@ -153,13 +208,13 @@ func compile(t *testing.T, dir string, files *token.FileSet, programs ...[]*ast.
 		isUnused := problem.Soft     // An excerpt may end before it uses a variable.
 		redeclaresPreamble := files.Position(problem.Pos).Filename == "" || strings.HasPrefix(problem.Msg, "\t")
 		if !isUnused && !redeclaresPreamble {
-			broken = append(broken, err.Error())
+			problems = append(problems, problem)
 		}
 	}}
 	for _, program := range programs {
 		_, _ = config.Check("p", files, program, nil)
 	}
-	return broken
+	return problems
 }
 
 // newImporter compiles the packages that the files import.

@@ -93,7 +93,9 @@ func retrying(enter entryPoint) entryPoint {
 		for {
 			outcomes, err := enter(c, ids, handle)
 			timedOut := c.db.Statement.Context.Err() != nil
-			if err == nil || timedOut || !idempotency.Retryable(err) {
+			// The oldest releases have no Decide.
+			isPermanent := errors.Is(err, idempotency.ErrDigestMismatch) || errors.Is(err, idempotency.ErrInvalidKey)
+			if err == nil || timedOut || isPermanent {
 				return outcomes, err
 			}
 			time.Sleep(5 * time.Millisecond) // A busy loop would take CPU time from the holder.
