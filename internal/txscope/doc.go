@@ -60,7 +60,6 @@
 //   - findings.go gives package verdict its evidence. transient.go, expired.go and writes.go collect the failed statements, and
 //     watch.go those of a function outside a transaction. result.go reports the outcome.
 //   - cancelled_rollback.go rolls back a transaction on the handler's tx whose context the handler has cancelled.
-//   - lock.go holds the application's mutexes until the transaction ends, and reports those that can hang a handler.
 //   - session_locks.go finds a lock of the database session that is released before the writes under it commit.
 //   - timeout.go limits a handler's run time.
 //

@@ -19,14 +19,14 @@ func TestBrokenInternalsAreReportedWithTheirRemedy(t *testing.T) {
 	broken := brokenAmong([]Internal{
 		{name: "working", works: func() bool { return true }},
 		{name: "renamed", consequence: "writes escape", works: func() bool { return false }, AvoidedByContextOnly: true},
-		{name: "retyped", consequence: "Lock fails", works: func() bool { panic("reflect") }},
+		{name: "retyped", consequence: "reads fail", works: func() bool { panic("reflect") }},
 	})
 	if len(broken) != 2 {
 		t.Fatalf("got %d broken internals, want 2", len(broken))
 	}
 	for n, want := range []struct{ cause, end string }{
 		{cause: "(renamed), so writes escape; upgrade this library", end: "set Config.ContextOnly"},
-		{cause: "(retyped), so Lock fails; upgrade this library", end: "version of Go and GORM"},
+		{cause: "(retyped), so reads fail; upgrade this library", end: "version of Go and GORM"},
 	} {
 		if got := broken[n].Warning(); !strings.Contains(got, want.cause) || !strings.HasSuffix(got, want.end) {
 			t.Errorf("got %q, want it to contain %q and end with %q", got, want.cause, want.end)

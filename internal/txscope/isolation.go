@@ -12,15 +12,14 @@ import (
 // On PostgreSQL, a handler has the connection's level. At REPEATABLE READ its snapshot is that of the claim, so after a wait for a
 // lock, it would not see what the lock's holder has written. A lock therefore fails the delivery until the application has chosen a level.
 
-// CheckStatement implements sharedtx.Supervisor. It refuses a statement that takes a lock, or runs under a mutex, at REPEATABLE READ.
+// CheckStatement implements sharedtx.Supervisor. It refuses a statement that takes a lock at REPEATABLE READ.
 func (s *Scope) CheckStatement(ctx context.Context, query string) error {
 	outermost := s.outermost()
 	isClaim := s.Tx == nil
 	if isClaim || !outermost.GuardsIsolation {
 		return nil
 	}
-	usesLock := outermost.locks.criticalSections.Load() > 0 || sqltext.TakesLock(query)
-	if !usesLock || outermost.isLibraryWrite(query) {
+	if !sqltext.TakesLock(query) || outermost.isLibraryWrite(query) {
 		return nil
 	}
 	level, err := s.Subtx.Transaction().ConnectionLevel(ctx)

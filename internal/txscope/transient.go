@@ -61,9 +61,6 @@ func (s *Scope) recordFailure(statement sharedtx.Statement, err error) {
 
 // TransientError returns the latest transient error of the handler's statements, or nil.
 func (s *Scope) TransientError() error {
-	if err := s.Subtx.Transaction().LockCycleError(); err != nil {
-		return err
-	}
 	return s.findings.failed.find(func(failed failedStatement) bool { return s.Store.IsTransient(failed.err) })
 }
 

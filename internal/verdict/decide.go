@@ -57,7 +57,8 @@ func hasInvalidSource(err error) (invalid bool) {
 // the program recovers its event.
 var permanentErrors = []error{ErrPermanent, ErrDigestMismatch, ErrInvalidKey, ErrUndecodable}
 
-// Retryable implements idempotency.Retryable. An unknown outcome takes precedence over any permanent error in the chain.
+// Retryable reports whether a later delivery of the event could succeed. An unknown outcome takes precedence over any permanent
+// error in the chain.
 func Retryable(err error) bool {
 	return errors.Is(err, store.ErrOutcomeUnknown) || (err != nil && !isAny(err, permanentErrors))
 }
@@ -73,7 +74,6 @@ func IsFinal(err error) bool { return errors.Is(err, ErrSkip) || errors.Is(err, 
 var pauseErrors = []error{
 	store.ErrInFlight,
 	ErrPostponed,
-	store.ErrLockCycle,
 	context.Canceled,
 	store.ErrSchema,
 	ErrNotRegistered,
@@ -109,7 +109,7 @@ func Transient(err error) bool {
 	if errors.As(err, new(serviceError)) {
 		return false
 	}
-	if errors.Is(err, store.ErrOutcomeUnknown) || errors.Is(err, store.ErrLockCycle) || errors.Is(err, store.ErrClaimBlocked) {
+	if errors.Is(err, store.ErrOutcomeUnknown) || errors.Is(err, store.ErrClaimBlocked) {
 		return true
 	}
 	return slices.ContainsFunc(backends.Dialects(), func(dialect store.Dialect) bool { return dialect.IsTransient(err) })

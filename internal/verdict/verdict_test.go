@@ -45,7 +45,6 @@ func TestResultOfAHandler(t *testing.T) {
 		"skip":                    {returned: verdict.ErrSkip, want: verdict.ErrSkip, decision: verdict.Ack},
 		"permanent":               {returned: errPermanent, want: errHandler, decision: verdict.DeadLetter},
 		"handler's timeout":       {evidence: verdict.Evidence{RollbackCause: store.ErrHandlerTimeout}, want: store.ErrHandlerTimeout, decision: verdict.Retry},
-		"cycle of locks":          {evidence: verdict.Evidence{Unwound: true}, returned: errPermanent, want: store.ErrLockCycle, decision: verdict.Pause},
 		"no isolation level":      {evidence: verdict.Evidence{IsolationRefusal: verdict.ErrInvalidConfig}, want: verdict.ErrInvalidConfig, decision: verdict.Pause},
 		"ignored rejection":       {evidence: verdict.Evidence{OwnRejection: verdict.ErrRefused}, want: verdict.ErrRefused, decision: verdict.Retry},
 		"inner rejection":         {evidence: verdict.Evidence{Rejection: verdict.ErrRefused}, decision: verdict.Ack},

@@ -42,29 +42,3 @@ func IsLockProbe(query string) bool {
 	l := lexer{text: query}
 	return !l.find("NOWAIT").endsStatement()
 }
-
-// WithShareLock adds MySQL's LOCK IN SHARE MODE to a single plain SELECT. It returns any other query unchanged.
-func WithShareLock(query string) string {
-	l := lexer{text: query, mysql: true}
-	first := l.next()
-	ahead := l
-	if !first.is("SELECT", "WITH") || !ahead.isRead(first) {
-		return query
-	}
-	insertAt := l.pos
-	afterSetOperator := false
-	for t := l.next(); !t.endsStatement(); t = l.next() {
-		if afterSetOperator && t.text == "(" { // MariaDB accepts no locking clause after an operand in parentheses.
-			return query
-		}
-		isSetOperator := l.depth == 0 && t.is("UNION", "INTERSECT", "EXCEPT")
-		isSetQuantifier := afterSetOperator && t.is("ALL", "DISTINCT")
-		afterSetOperator = isSetOperator || isSetQuantifier
-		insertAt = l.pos
-	}
-	hasMoreStatements := l.next().kind != tokenEOF
-	if hasMoreStatements || l.malformed {
-		return query
-	}
-	return query[:insertAt] + " LOCK IN SHARE MODE" + query[insertAt:]
-}

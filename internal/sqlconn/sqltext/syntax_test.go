@@ -25,15 +25,3 @@ func TestReadsInMySQLSyntax(t *testing.T) {
 		}
 	}
 }
-
-func TestShareLockKeepsVersionedComments(t *testing.T) {
-	t.Parallel()
-	for query, added := range map[string]string{
-		"SELECT 1 FROM t /*!80000 FOR SHARE*/": "",
-		"SELECT 1 FROM t /*! LIMIT 1*/":        " LOCK IN SHARE MODE",
-	} {
-		if got := sqltext.WithShareLock(query); got != query+added {
-			t.Errorf("WithShareLock(%q) = %q, want %q", query, got, query+added)
-		}
-	}
-}

@@ -1,6 +1,6 @@
 // Package sqltx intercepts the moment at which a *sql.Tx returns its connection to the pool.
 //
-// database/sql has no commit hook and no way to discard a transaction's connection. When a transaction's context ends,
+// database/sql has no way to discard a transaction's connection. When a transaction's context ends,
 // it rolls back and releases the connection without accepting another statement, so a session setting cannot be
 // restored. The transaction may be the application's, which rules out beginning it on a *sql.Conn. This package
 // therefore uses three unexported fields of sql.Tx. It checks their types, and does nothing on a Go version where they
@@ -49,24 +49,6 @@ func DiscardOnEndIf(tx any, discard *atomic.Bool) {
 			release(err)
 		}
 	})
-}
-
-// AfterEnd calls fn when tx has committed or rolled back, on the goroutine that ends it. It returns false, and never
-// calls fn, if tx has ended already or cannot be intercepted.
-func AfterEnd(tx any, fn func()) (registered bool) {
-	fields, ok := fieldsOf(tx)
-	if !ok {
-		return false
-	}
-	fields.ifOpen(func() {
-		release := *fields.release
-		*fields.release = func(err error) {
-			release(err)
-			fn()
-		}
-		registered = true
-	})
-	return registered
 }
 
 // CanIntercept reports whether sql.Tx has the fields that this package needs.

@@ -35,36 +35,6 @@ func TestDiscardOnEnd(t *testing.T) {
 	}
 }
 
-func TestAfterEnd(t *testing.T) {
-	t.Parallel()
-	for name, end := range map[string]func(*sql.Tx) error{"commit": (*sql.Tx).Commit, "rollback": (*sql.Tx).Rollback} {
-		t.Run(name, func(t *testing.T) {
-			t.Parallel()
-			_, tx := begin(t)
-			calls := 0
-			count := func() { calls++ }
-			if !sqltx.AfterEnd(tx, count) {
-				t.Fatal("AfterEnd(open transaction) = false, want true")
-			}
-			if calls != 0 {
-				t.Fatalf("got %d calls before the transaction ended, want 0", calls)
-			}
-			if err := end(tx); err != nil {
-				t.Fatal(err)
-			}
-			if calls != 1 {
-				t.Errorf("got %d calls, want 1", calls)
-			}
-			if sqltx.AfterEnd(tx, count) {
-				t.Error("AfterEnd(ended transaction) = true, want false")
-			}
-			if sqltx.AfterEnd(struct{}{}, count) {
-				t.Error("AfterEnd(unknown type) = true, want false")
-			}
-		})
-	}
-}
-
 func begin(t *testing.T) (*sql.DB, *sql.Tx) {
 	t.Helper()
 	pool := sql.OpenDB(connector{})

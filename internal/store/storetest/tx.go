@@ -527,3 +527,10 @@ func testLogger(f *fixture) {
 		f.Errorf("got the log %q, want no arguments in it", &log)
 	}
 }
+
+// rejectsNewerRows reports whether the server's default level fails a lock on a row that is newer than the snapshot.
+func (f *fixture) rejectsNewerRows() bool {
+	f.Helper()
+	var isOn bool // Only MariaDB has the variable.
+	return f.pool.QueryRowContext(f.ctx, "SELECT @@innodb_snapshot_isolation").Scan(&isOn) == nil && isOn
+}
