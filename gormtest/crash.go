@@ -28,7 +28,7 @@ const inboxAdvice = "for an inbox, see the documentation of CrashPoints"
 // have the same requirements as for [Hammer]. The test passes if:
 //
 //   - a delivery calls Idempotent or Do, or stores the event for a worker, before it reports success;
-//   - the interrupted delivery committed a key, or returned an error that is [idempotency.Retryable] and not ErrSkip;
+//   - the interrupted delivery committed a key, or returned an error for which [idempotency.Decide] returns Retry or Pause;
 //   - the retry succeeds, and a further duplicate gets the same response and changes nothing;
 //   - the event changed as many rows as event 1, which gets no crash.
 //
