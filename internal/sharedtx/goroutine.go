@@ -5,6 +5,8 @@ import (
 	"runtime/pprof"
 	"sync"
 	"unsafe"
+
+	"github.com/gorm-idempotency/idempotency/internal/goroutine"
 )
 
 // A goroutine is "in" the subtransaction that it has entered, or that its creator was in when it was started. This is
@@ -50,16 +52,32 @@ func (s *Subtx) entered(other *Subtx) bool {
 	return false
 }
 
-// rootGoroutine stands in for the ID of the goroutine that is running the root's handler. That goroutine sends most
-// statements, and finding a real ID formats a stack trace.
+// sender identifies a goroutine among those that use the transaction.
+type sender struct {
+	// handle is free to find, but passes to a later goroutine.
+	handle goroutine.Handle
+	// id is never reused, but finding it formats a stack trace.
+	id int64
+}
+
+// rootGoroutine stands in for the ID of the goroutine that is running the root's handler, which sends most statements.
 const rootGoroutine = -1
 
-// callerID identifies the calling goroutine among those that use the transaction.
-func (s *Subtx) callerID() int64 {
+// caller identifies the calling goroutine, which is using s.
+func (s *Subtx) caller() sender {
 	if s.t.root.handler.IsCaller() {
-		return rootGoroutine
+		return sender{handle: goroutine.Current(), id: rootGoroutine}
 	}
-	return s.handler.CallerID()
+	return sender{handle: goroutine.Current(), id: s.handler.CallerID()}
+}
+
+// wasBegunBy reports whether the goroutine of other began the open transaction s. The goroutine of a handler outlives its
+// transaction, so only an application's transaction needs the ID.
+func (s *Subtx) wasBegunBy(other sender) bool {
+	if s.isHandler {
+		return s.begunBy.handle == other.handle
+	}
+	return s.begunBy.id == other.id
 }
 
 // Enter puts the calling goroutine in s, along with the goroutines that it starts before it calls Leave. The returned

@@ -31,8 +31,8 @@ type waiter struct {
 	// tx is the logical transaction that the statement belongs to.
 	tx *Subtx
 	// current is the subtransaction that the sending goroutine is in, or nil.
-	current   *Subtx
-	goroutine int64
+	current *Subtx
+	sender  sender
 	// takesLock reports that the statement writes, or counts as a lock.
 	takesLock bool
 	// ready is signalled when no writer blocks the statement any more.
@@ -44,7 +44,7 @@ func (w *waiter) isBlockedBy(other writer) bool {
 	conflicts := w.takesLock || other.blocksReads
 	belongsToTx := w.tx.Within(other.tx)
 	startedInTx := w.current.entered(other.tx)
-	beganTx := w.goroutine == other.tx.goroutine
+	beganTx := other.tx.wasBegunBy(w.sender)
 	return conflicts && !belongsToTx && !startedInTx && !beganTx
 }
 
@@ -68,7 +68,7 @@ func (t *Transaction) awaitTurn(ctx context.Context, sub *Subtx, query string, m
 	tx := sub.logicalTx()
 	isForeign := func(other writer) bool { return !tx.Within(other.tx) }
 	if slices.ContainsFunc(t.writers, isForeign) {
-		w := &waiter{tx: tx, current: Current(), goroutine: sub.callerID(), takesLock: takesLock, ready: make(chan struct{}, 1)}
+		w := &waiter{tx: tx, current: Current(), sender: sub.caller(), takesLock: takesLock, ready: make(chan struct{}, 1)}
 		err := t.wait(ctx, w)
 		if timeout, ok := errors.AsType[waitTimeoutError](err); ok {
 			_ = sub.reportRejection(sqltext.WrittenTable(query), timeout.reason())
