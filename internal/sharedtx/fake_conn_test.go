@@ -29,6 +29,8 @@ const (
 // fakePostgres is the dialect of fakeConn and stubConn.
 type fakePostgres struct{ store.Dialect }
 
+var fakeTraits = store.Traits{ErrorAbortsTx: true, LimitsSavepoints: true, AcceptsStatementLists: true}
+
 func (fakePostgres) IsTransient(error) bool   { return false }
 func (fakePostgres) IsInterrupted(error) bool { return false }
 func (fakePostgres) IsFromServer(err error) bool {
@@ -37,7 +39,6 @@ func (fakePostgres) IsFromServer(err error) bool {
 func (fakePostgres) IsTxAborted(err error) bool    { return errors.Is(err, errAborted) }
 func (fakePostgres) QuoteIdent(name string) string { return name }
 func (fakePostgres) Syntax() sqltext.Syntax        { return sqltext.Standard }
-func (fakePostgres) ErrorAbortsTx() bool           { return true }
 func (fakePostgres) IsolationQuery() string        { return "SHOW transaction_isolation" }
 func (fakePostgres) TxControl(query string) (keyword string, found bool) {
 	return sqltext.EndsTransaction(query)

@@ -4,14 +4,13 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
-// On PostgreSQL, SET LOCAL lasts until the transaction ends, but a nested transaction is only a savepoint. Its rollback restores
+// SET LOCAL lasts until the transaction ends, but a nested transaction is only a savepoint. Its rollback restores
 // the settings. This file makes its commit do so too, and keeps the statements of other handles from running as its tenant.
 // It closes cursors in the same way.
 //
@@ -32,16 +31,10 @@ type savedSetting struct {
 	tx *Subtx
 }
 
-// selectsTenant reports whether the setting can decide which rows a statement sees, as lock_timeout cannot. The name of an
-// application's own setting has a dot.
-func (s savedSetting) selectsTenant() bool {
-	return s.Name == "search_path" || s.Name == "role" || strings.Contains(s.Name, ".")
-}
-
 // watchSettings must be called before a statement of s is sent. It returns an error if the statement must not run.
 func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mode access) error {
 	t := s.t
-	if watcher, watches := t.Dialect.(store.SettingsWatcher); watches {
+	if watcher := t.Traits.SettingsWatcher; watcher != nil {
 		watcher.WatchSettings(query, args)
 	}
 	var names []string
@@ -56,7 +49,7 @@ func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mod
 		return nil // The transaction may need several statements to choose its own tenant.
 	}
 	for i, saved := range t.settings {
-		if !saved.selectsTenant() || t.isOverridden(i) {
+		if !saved.SelectsTenant || t.isOverridden(i) {
 			continue
 		}
 		if !s.Within(saved.tx) {
@@ -75,7 +68,7 @@ func (s *Subtx) watchSettings(ctx context.Context, query string, args []any, mod
 func (s *Subtx) countChangesFor(ctx context.Context, tx *Subtx) error {
 	t := s.t
 	return t.runStatement(ctx, s, "", writeAccess, func() (err error) {
-		tx.changesBeforeTenant, err = t.Dialect.(store.LocalSettings).CountChanges(ctx, t.Conn)
+		tx.changesBeforeTenant, err = t.Traits.LocalSettings.CountChanges(ctx, t.Conn)
 		return err
 	})
 }
@@ -96,8 +89,7 @@ func (s *Subtx) settingsTx() *Subtx {
 
 // mustRestore reports whether the commit of tx must end its settings and cursors, because the server does not.
 func (t *Transaction) mustRestore(tx *Subtx) bool {
-	_, hasSettings := t.Dialect.(store.LocalSettings)
-	return hasSettings && t.isOpen(tx) && !mocked.Is(t.Pool)
+	return t.Traits.LocalSettings != nil && t.isOpen(tx) && !mocked.Is(t.Pool)
 }
 
 // saveSettings reads those of the settings that the transaction of s has not changed yet.
@@ -113,7 +105,7 @@ func (s *Subtx) saveSettings(ctx context.Context, names []string) error {
 		}
 		saved := savedSetting{tx: tx}
 		err := t.runStatement(ctx, s, "", writeAccess, func() (err error) { // The change itself uses the same savepoint.
-			saved.Setting, err = t.Dialect.(store.LocalSettings).ReadSetting(ctx, t.Conn, name)
+			saved.Setting, err = t.Traits.LocalSettings.ReadSetting(ctx, t.Conn, name)
 			return err
 		})
 		if err != nil {
@@ -141,19 +133,19 @@ func (s *Subtx) restoreSettings() error {
 		return nil
 	}
 
-	dialect := t.Dialect.(store.LocalSettings)
+	settings := t.Traits.LocalSettings
 	c := conn{connector: connector{subtx: s}, begun: s}
 	ctx, done := c.supervise(s.ctx, &Statement{Query: "COMMIT"}) // The errors of the triggers are those of the commit.
 	err := t.runStatement(ctx, s, "", writeAccess, func() error {
 		if s.changesBeforeTenant != nil { // At the real commit, the triggers would lack the tenant.
-			if err := dialect.RunDeferredTriggers(ctx, t.Conn, s.changesBeforeTenant); err != nil {
+			if err := settings.RunDeferredTriggers(ctx, t.Conn, s.changesBeforeTenant); err != nil {
 				return err
 			}
 		}
-		if err := dialect.CloseCursors(ctx, t.Conn, s.cursors); err != nil {
+		if err := settings.CloseCursors(ctx, t.Conn, s.cursors); err != nil {
 			return err
 		}
-		return dialect.RestoreSettings(ctx, t.Conn, original)
+		return settings.RestoreSettings(ctx, t.Conn, original)
 	})
 	done(err)
 	return err

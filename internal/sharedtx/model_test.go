@@ -66,6 +66,7 @@ func newModel(seed uint64) *model {
 	m.mayLoseWrites = m.interleaved
 	m.tx.Conn = &m.conn
 	m.tx.Dialect = fakePostgres{}
+	m.tx.Traits = fakeTraits
 	m.root = &user{name: "root", pool: m.tx.Root().DB()}
 	m.root.tx, _ = m.tx.Root().Tx()
 	m.open = []*user{m.root}

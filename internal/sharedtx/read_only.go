@@ -34,7 +34,7 @@ func (s *Subtx) checkReadOnly(query string) error {
 	}
 	t := s.t
 	syntax := t.Dialect.Syntax()
-	serverDecides := t.Dialect.ErrorAbortsTx() && !mocked.Is(t.Pool)
+	serverDecides := t.Traits.ErrorAbortsTx && !mocked.Is(t.Pool)
 	isDo := syntax.HidesErrors(query)
 	if serverDecides || isDo || syntax.LeavesData(query) || sqltext.IsLockingRead(query) {
 		return nil
@@ -44,7 +44,7 @@ func (s *Subtx) checkReadOnly(query string) error {
 
 // beginReadOnlyStatement must precede a statement of a read-only transaction that may write.
 func (t *Transaction) beginReadOnlyStatement(ctx context.Context) error {
-	if !t.Dialect.ErrorAbortsTx() {
+	if !t.Traits.ErrorAbortsTx {
 		return nil
 	}
 	return t.execControl(ctx, nil, beginReadOnly)
@@ -52,7 +52,7 @@ func (t *Transaction) beginReadOnlyStatement(ctx context.Context) error {
 
 // endReadOnlyStatement must follow that statement, unless the server has rejected it.
 func (t *Transaction) endReadOnlyStatement() {
-	if !t.Dialect.ErrorAbortsTx() {
+	if !t.Traits.ErrorAbortsTx {
 		t.rollbackTo(len(t.savepoints.stack) - 1)
 		return
 	}

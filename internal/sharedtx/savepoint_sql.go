@@ -4,7 +4,6 @@ import (
 	"context"
 	"strconv"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -32,15 +31,14 @@ func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx) error {
 	depth := t.savepoints.neededDepth()
 	statement := Savepoint(depth + 1)
 	if depth < len(t.savepoints.stack) && !t.replacesTop(depth) {
-		// Only PostgreSQL's drivers all accept two statements in one call.
-		if t.Dialect.ErrorAbortsTx() {
+		if t.Traits.AcceptsStatementLists {
 			statement = ReleaseSavepoint(depth+1) + "; " + statement
 		} else if err := t.releaseUnowned(ctx); err != nil {
 			return err
 		}
 	}
 	if guard := t.commitGuard(); guard != nil && len(t.savepoints.stack) == 0 {
-		statement = guard.SetCommitGuard() + "; " + statement
+		statement = guard.Begin + "; " + statement
 	}
 	if err := t.execControl(ctx, owner, statement); err != nil {
 		return err
@@ -53,11 +51,11 @@ func (t *Transaction) setSavepoint(ctx context.Context, owner *Subtx) error {
 	return nil
 }
 
-// replacesTop reports whether a new savepoint at index makes a release of the unowned ones unnecessary. MySQL deletes a savepoint
-// whose name is used again. In an exposed transaction, the release also detects that other code has ended it.
+// replacesTop reports whether a new savepoint at index makes a release of the unowned ones unnecessary. In an exposed
+// transaction, the release also detects that other code has ended it.
 func (t *Transaction) replacesTop(index int) bool {
 	isTop := index == len(t.savepoints.stack)-1
-	return isTop && t.Dialect.Syntax() == sqltext.MySQL && !t.isExposed()
+	return isTop && t.Traits.ReplacesSavepoints && !t.isExposed()
 }
 
 // releaseUnowned releases the unowned savepoints at the top of the stack.
@@ -68,7 +66,7 @@ func (t *Transaction) releaseUnowned(ctx context.Context) error {
 	}
 	statement := ReleaseSavepoint(depth + 1)
 	if guard := t.commitGuard(); guard != nil && depth == 0 {
-		statement += "; " + guard.LiftCommitGuard()
+		statement += "; " + guard.End
 	}
 	if err := t.execControl(ctx, nil, statement); err != nil {
 		return err
@@ -100,7 +98,7 @@ func (t *Transaction) execControl(ctx context.Context, sub *Subtx, statement str
 	_, err := t.Conn.ExecContext(ctx, statement)
 
 	// As after the root's other errors, the server then prevents the commit, until a rollback to a caller's savepoint.
-	abortedOnServer := t.Dialect.ErrorAbortsTx() && t.Dialect.IsFromServer(err)
+	abortedOnServer := t.Traits.ErrorAbortsTx && t.Dialect.IsFromServer(err)
 	if abortedOnServer && sub != nil && sub.isUnprotectedRoot() {
 		return err
 	}

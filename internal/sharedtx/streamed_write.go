@@ -61,8 +61,7 @@ func (w *streamedWrite) end(sub *Subtx, err error) {
 
 // mayLoseWrite reports whether the query can have changed anything.
 func (w *streamedWrite) mayLoseWrite(t *Transaction) bool {
-	isSQLite := t.Dialect.IsolationQuery() == "" // It has no stored functions.
-	return !isSQLite || !t.Dialect.Syntax().IsRead(w.query)
+	return t.Traits.HasStoredFunctions || !t.Dialect.Syntax().IsRead(w.query)
 }
 
 // finish records the write, or rolls it back. It requires the connection lock, and must follow end.

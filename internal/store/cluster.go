@@ -40,8 +40,7 @@ type ClusterReader interface {
 	FindBatchInCluster(ctx context.Context, source string, keys []BatchKey) ([]KeyState, error)
 }
 
-// QueryGuard is implemented by the [Dialect] of a database that can roll a transaction back without an error while it
-// prepares a query.
+// QueryGuard protects a transaction that the database can roll back without an error while it prepares a query.
 type QueryGuard interface {
 	// GuardQuery returns where to send a statement that has arguments, so that such a rollback of tx becomes a conflict.
 	// It does no I/O for a pool that is not affected.

@@ -19,6 +19,9 @@ type Router struct {
 	// Dialect describes the database.
 	Dialect store.Dialect
 
+	// Settings is [store.Traits.SettingsWatcher]. It may be nil.
+	Settings store.SettingsWatcher
+
 	// RejectionError returns the public error for a rejected statement of the handler that held key.
 	RejectionError func(key store.Key, operation, table, reason string) error
 }

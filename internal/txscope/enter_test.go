@@ -11,6 +11,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
+	"github.com/gorm-idempotency/idempotency/internal/store/sqlite"
 	"github.com/gorm-idempotency/idempotency/internal/verdict"
 )
 
@@ -101,7 +102,7 @@ type unusedTx struct {
 // even if no handler is running yet.
 func TestProcessIsNotIdleWhileACallUsesTheCallersConnection(t *testing.T) {
 	for name, conn := range map[string]gorm.ConnPool{"transaction": &unusedTx{}, "connection": &sql.Conn{}} {
-		var s Scope
+		s := Scope{Store: sqlite.New(store.Table{})}
 		db := &gorm.DB{Config: &gorm.Config{ConnPool: conn}, Statement: &gorm.Statement{ConnPool: conn, Context: t.Context()}}
 		if err := s.Enter(db); err != nil {
 			t.Fatal(err)

@@ -4,7 +4,6 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // watchedKey is the key of the function that ends a watched statement. GORM copies a statement's settings to those that it derives.
@@ -12,14 +11,13 @@ type watchedKey struct{ statement *gorm.Statement }
 
 // watchStatement shows a statement that is about to be sent to the store, if the application's settings affect that.
 func (r Router) watchStatement(db *gorm.DB) {
-	watcher, watches := r.Dialect.(store.SettingsWatcher)
-	if !watches || db.Error != nil {
+	if r.Settings == nil || db.Error != nil {
 		return
 	}
 	if db.Statement.SQL.Len() > 0 {
-		watcher.WatchSettings(db.Statement.SQL.String(), db.Statement.Vars)
+		r.Settings.WatchSettings(db.Statement.SQL.String(), db.Statement.Vars)
 	}
-	if end := watcher.BeginStatement(gormconn.ConnOf(db)); end != nil {
+	if end := r.Settings.BeginStatement(gormconn.ConnOf(db)); end != nil {
 		db.Statement.Settings.Store(watchedKey{db.Statement}, end)
 	}
 }

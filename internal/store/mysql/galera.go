@@ -59,8 +59,6 @@ func kindOf(pool gorm.ConnPool) poolKind {
 
 func isComparable(pool gorm.ConnPool) bool { return gormconn.CheckComparable(pool) == nil }
 
-var _ store.QueryGuard = Dialect{}
-
 // GuardQuery implements store.QueryGuard.
 func (Dialect) GuardQuery(ctx context.Context, pool, tx gorm.ConnPool, query string) (store.QueryTarget, error) {
 	if kindOf(pool) != preparingGalera {

@@ -14,11 +14,10 @@ import (
 
 // These statements run under a store's role and search path, so they need no privilege, and qualify every name.
 
-var _ store.LocalSettings = Dialect{}
-
 // ReadSetting implements store.LocalSettings.
 func (Dialect) ReadSetting(ctx context.Context, tx gorm.ConnPool, name string) (store.Setting, error) {
-	setting := store.Setting{Name: name}
+	isApplicationsOwn := strings.Contains(name, ".")
+	setting := store.Setting{Name: name, SelectsTenant: name == "search_path" || name == "role" || isApplicationsOwn}
 	err := tx.QueryRowContext(ctx, "SELECT pg_catalog.current_setting($1::text, true)", name).Scan(&setting.Value)
 	return setting, err
 }

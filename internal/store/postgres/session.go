@@ -4,7 +4,6 @@ import (
 	"sync/atomic"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // sessionHabits records which settings the application has been seen to change. Asking the server for the role or the search
@@ -15,8 +14,6 @@ type sessionHabits struct {
 
 	fences roleFences
 }
-
-var _ store.SettingsWatcher = (*Store)(nil)
 
 // WatchSettings implements store.SettingsWatcher.
 func (s *Store) WatchSettings(query string, args []any) {
