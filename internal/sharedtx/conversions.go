@@ -5,9 +5,6 @@ import (
 	"database/sql/driver"
 	"fmt"
 	"reflect"
-	"slices"
-	"strings"
-	"sync"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
@@ -66,7 +63,7 @@ func (t *Transaction) evaluateValuers(args []any) error {
 			arg = named.Value
 		}
 		valuer, isValuer := arg.(driver.Valuer)
-		if !isValuer || isLeftToDriver(valuer) || mocked.Is(t.Pool) {
+		if !isValuer || t.leavesToDriver(valuer) || mocked.Is(t.Pool) {
 			continue
 		}
 		value, err := valuer.Value()
@@ -81,28 +78,10 @@ func (t *Transaction) evaluateValuers(args []any) error {
 	return nil
 }
 
-// hasPgxMethod caches, for a reflect.Type, whether it has a method such as DateValue or TextValue.
-var hasPgxMethod sync.Map
-
-// isLeftToDriver reports whether the driver may not call Value. That is so for a nil pointer, and pgx prefers its own methods.
-func isLeftToDriver(valuer driver.Valuer) bool {
-	value := reflect.ValueOf(valuer)
-	if value.Kind() == reflect.Pointer && value.IsNil() {
+// leavesToDriver reports whether the driver may not call Value. That is always so for a nil pointer.
+func (t *Transaction) leavesToDriver(valuer driver.Valuer) bool {
+	if value := reflect.ValueOf(valuer); value.Kind() == reflect.Pointer && value.IsNil() {
 		return true
 	}
-	found, isCached := hasPgxMethod.Load(value.Type())
-	if !isCached {
-		found = slices.ContainsFunc(slices.Collect(value.Type().Methods()), isPgxMethod)
-		hasPgxMethod.Store(value.Type(), found)
-	}
-	return found.(bool)
-}
-
-// isPgxMethod reports whether method is that of an interface such as pgtype.DateValuer. All but two return a type of that package.
-func isPgxMethod(method reflect.Method) bool {
-	if !strings.HasSuffix(method.Name, "Value") || method.Type.NumOut() != 2 {
-		return false
-	}
-	returnsPgxType := method.Type.Out(0).PkgPath() == "github.com/jackc/pgx/v5/pgtype"
-	return returnsPgxType || method.Name == "BytesValue" || method.Name == "NetipPrefixValue"
+	return t.Traits.LeavesToDriver != nil && t.Traits.LeavesToDriver(valuer)
 }

@@ -11,16 +11,10 @@ import (
 // This file keeps a nested read-only transaction from writing. It acts on each statement that may write, because other handles
 // can write between two of them.
 //
-// PostgreSQL decides itself, inside a read-only savepoint. The other databases have no such savepoint. There, an evident write
-// is rejected, and any other statement is rolled back once it has run, which keeps its variables.
+// With store.Traits.ReadOnly, the server decides. Otherwise an evident write is rejected, and any other statement is rolled back
+// once it has run, which keeps its variables.
 //
 // The methods require the connection lock.
-
-// The release of the savepoint ends the read-only mode, and keeps settings and cursors.
-const (
-	beginReadOnly = "SAVEPOINT idempotency_read_only; SET TRANSACTION READ ONLY"
-	endReadOnly   = "RELEASE SAVEPOINT idempotency_read_only"
-)
 
 var errWriteInReadOnly = errors.New("idempotency: cannot write in a read-only transaction")
 
@@ -34,7 +28,7 @@ func (s *Subtx) checkReadOnly(query string) error {
 	}
 	t := s.t
 	syntax := t.Dialect.Syntax()
-	serverDecides := t.Traits.ErrorAbortsTx && !mocked.Is(t.Pool)
+	serverDecides := t.Traits.ReadOnly != nil && !mocked.Is(t.Pool)
 	isDo := syntax.HidesErrors(query)
 	if serverDecides || isDo || syntax.LeavesData(query) || sqltext.IsLockingRead(query) {
 		return nil
@@ -44,41 +38,25 @@ func (s *Subtx) checkReadOnly(query string) error {
 
 // beginReadOnlyStatement must precede a statement of a read-only transaction that may write.
 func (t *Transaction) beginReadOnlyStatement(ctx context.Context) error {
-	if !t.Traits.ErrorAbortsTx {
+	if t.Traits.ReadOnly == nil {
 		return nil
 	}
-	return t.execControl(ctx, nil, beginReadOnly)
+	return t.execControl(ctx, nil, t.Traits.ReadOnly.Begin)
 }
 
 // endReadOnlyStatement must follow that statement, unless the server has rejected it.
 func (t *Transaction) endReadOnlyStatement() {
-	if !t.Traits.ErrorAbortsTx {
+	if t.Traits.ReadOnly == nil {
 		t.rollbackTo(len(t.savepoints.stack) - 1)
 		return
 	}
-	_ = t.execControl(context.Background(), nil, endReadOnly) // A failure makes the transaction rollback-only.
+	_ = t.execControl(context.Background(), nil, t.Traits.ReadOnly.End) // A failure makes the transaction rollback-only.
 }
 
-// explainReadOnly returns the error to report for a statement of s. PostgreSQL's code for a write in a read-only transaction
-// would otherwise be taken for a failover, and retried.
+// explainReadOnly returns the error to report for a statement of s.
 func (s *Subtx) explainReadOnly(err error) error {
-	serverErr, isFromServer := errors.AsType[sqlStateError](err)
-	if isFromServer && serverErr.SQLState() == "25006" && s.isReadOnly() {
-		return readOnlyError{message: err.Error()}
+	if explain := s.t.Traits.ExplainReadOnly; explain != nil && s.isReadOnly() {
+		return explain(err)
 	}
 	return err
 }
-
-// sqlStateError is an error of one of PostgreSQL's drivers.
-type sqlStateError interface {
-	error
-	SQLState() string
-}
-
-// readOnlyError is the server's rejection of a write in a nested read-only transaction.
-type readOnlyError struct{ message string }
-
-func (e readOnlyError) Error() string { return e.message }
-
-// SQLState returns the class of the server's code, invalid_transaction_state.
-func (readOnlyError) SQLState() string { return "25000" }

@@ -5,18 +5,13 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
-	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"reflect"
-	"strings"
-	"unicode"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// pgx scans arrays, JSON and many other types directly into a variable, but only from the row that the connection is reading. This
-// package must not import pgx. To scan buffered values, it therefore has the server return them again.
+// This file has the server return buffered values again, so that the driver can scan them: see store.ColumnScanner.
 
 // rescanRows limits the values of one such query.
 const rescanRows = 1000
@@ -66,20 +61,16 @@ func isLikeNew(dest any) bool {
 // rescan scans a column of the current row into dest. If it can, it also scans the following rows, which saves their round
 // trips. It requires the connection lock.
 func (r *rows) rescan(current []driver.Value, index int, dest any) (scanErr, err error) {
-	typeName := strings.ToLower(r.columns[index].DatabaseTypeName())
-	texts := []*string{textOf(current[index], typeName)}
+	values := []driver.Value{current[index]}
 	for _, row := range r.buffered {
-		if _, isAhead := row[index].(rescanned); isAhead || len(texts) == rescanRows || !isLikeNew(dest) {
+		if _, isAhead := row[index].(rescanned); isAhead || len(values) == rescanRows || !isLikeNew(dest) {
 			break
 		}
-		texts = append(texts, textOf(row[index], typeName))
+		values = append(values, row[index])
 	}
-	values, err := json.Marshal(texts)
+	query, arg, err := r.subtx.t.Traits.ColumnScanner.EchoQuery(r.columns[index], values)
 	if err != nil {
 		return nil, err
-	}
-	if unicode.IsDigit(rune(typeName[0])) {
-		typeName = "refcursor" // pgx numbers the types that it does not know, and treats them alike. This one accepts any text.
 	}
 
 	position := 0
@@ -96,19 +87,8 @@ func (r *rows) rescan(current []driver.Value, index int, dest any) (scanErr, err
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.ctx), internalTimeout)
 	defer cancel()
-	query := "SELECT value::" + strings.ReplaceAll(store.QuoteName(typeName), ".", `"."`) + " FROM pg_catalog.json_array_elements_text($1::text::json)"
-	_, err = store.ScanRows(ctx, r.subtx.t.Conn, scan, query, string(values))
+	_, err = store.ScanRows(ctx, r.subtx.t.Conn, scan, query, arg)
 	return scanErr, err
-}
-
-// textOf returns a value in PostgreSQL's text format, or nil for NULL.
-func textOf(value driver.Value, typeName string) *string {
-	if data, isBytes := value.([]byte); isBytes && typeName == "bytea" {
-		return new(`\x` + hex.EncodeToString(data))
-	}
-	var text *string
-	_ = sql.ConvertAssign(driver.ScanContext{}, &text, value) // This accepts every driver.Value.
-	return text
 }
 
 // columnError removes the column's index and name from an error of Scan, because database/sql adds them again.

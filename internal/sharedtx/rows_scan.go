@@ -3,13 +3,13 @@ package sharedtx
 import (
 	"database/sql"
 	"database/sql/driver"
-	"reflect"
 	"slices"
-	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// scanningRows implements driver.RowsColumnScanner, which lets pgx scan arrays and ranges directly into the caller's variables.
-// Only PostgreSQL's rows do, because database/sql then keeps them locked during a Scanner.
+// scanningRows implements driver.RowsColumnScanner, which lets the underlying driver scan directly into the caller's variables.
+// Only a database with a store.ColumnScanner uses it, because database/sql then keeps the rows locked during a Scanner.
 type scanningRows struct{ *rows }
 
 // NextRow moves to the next row.
@@ -45,8 +45,8 @@ func (r *rows) Next(row []driver.Value) error {
 func (r scanningRows) ScanColumn(ctx driver.ScanContext, index int, dest any) error {
 	r.subtx.t.converting.Add(1)
 	defer r.subtx.t.converting.Add(-1)
-	by := converterOf(dest)
-	if by != databaseSQL {
+	by := r.subtx.t.Traits.ColumnScanner.ConverterOf(dest)
+	if by != store.DatabaseSQL {
 		if isScanned, err := r.scanInDriver(index, dest); isScanned {
 			return err
 		}
@@ -61,44 +61,14 @@ func (r scanningRows) ScanColumn(ctx driver.ScanContext, index int, dest any) er
 			return ahead.err
 		}
 	}
-	canRescan := by != databaseSQL && r.columns[index].DatabaseTypeName() != ""
-	if by != driverOnly || !canRescan {
+	canRescan := by != store.DatabaseSQL && r.columns[index].DatabaseTypeName() != ""
+	if by != store.DriverOnly || !canRescan {
 		if err := sql.ConvertAssign(ctx, dest, row[index]); err == nil || !canRescan {
 			return err
 		}
 	}
 	return r.scanBuffered(row, index, dest)
 }
-
-// converter is who can scan a value into a variable.
-type converter int
-
-const (
-	databaseSQL converter = iota // Every driver leaves the variable to database/sql.
-	eitherOne                    // database/sql either fails, or has the driver's result.
-	driverOnly
-)
-
-func converterOf(dest any) converter {
-	for t := reflect.TypeOf(dest); t != nil; t = t.Elem() {
-		switch {
-		case t.Implements(reflect.TypeFor[sql.Scanner]()):
-			return databaseSQL
-		case t.Implements(reflect.TypeFor[bytesScanner]()):
-			return driverOnly
-		case t == reflect.TypeFor[[]byte](), t == reflect.TypeFor[sql.RawBytes](), t == reflect.TypeFor[time.Time]():
-			return databaseSQL
-		case slices.Contains([]reflect.Kind{reflect.Array, reflect.Map, reflect.Slice, reflect.Struct}, t.Kind()):
-			return eitherOne
-		case t.Kind() != reflect.Pointer || t.Name() != "": // A named pointer can point to itself.
-			return databaseSQL
-		}
-	}
-	return databaseSQL
-}
-
-// bytesScanner is pgtype.BytesScanner.
-type bytesScanner interface{ ScanBytes(value []byte) error }
 
 // scanInDriver has the driver scan one column of the current row, unless source has left that row.
 func (r *rows) scanInDriver(index int, dest any) (isScanned bool, err error) {

@@ -3,6 +3,7 @@ package store
 import (
 	"context"
 	"database/sql"
+	"database/sql/driver"
 
 	"gorm.io/gorm"
 )
@@ -33,6 +34,19 @@ type Traits struct {
 	// so that an early COMMIT would store that key. It requires AcceptsStatementLists.
 	CommitGuard *Enclosure
 
+	// ReadOnly encloses a statement whose writes the server rejects. Its End keeps the statement's settings and cursors.
+	ReadOnly *Enclosure
+
+	// ExplainReadOnly returns the error to report for a statement of a nested read-only transaction. err may be nil.
+	ExplainReadOnly func(err error) error
+
+	// LeavesToDriver reports whether the driver may convert an argument without calling its method Value.
+	LeavesToDriver func(argument driver.Valuer) bool
+
+	// MovedTable detects that a local setting has made the name of the key table refer to another table.
+	MovedTable *MovedTableQueries
+
+	ColumnScanner   ColumnScanner
 	LocalSettings   LocalSettings
 	SettingsWatcher SettingsWatcher
 	QueryGuard      QueryGuard
@@ -40,6 +54,39 @@ type Traits struct {
 
 // Enclosure has the statements that begin and end a state of a transaction.
 type Enclosure struct{ Begin, End string }
+
+// MovedTableQueries has the queries of txscope's search_path.go. The first parameter of each is the table's quoted name.
+type MovedTableQueries struct {
+	// Identify returns an ID of the table. It has GORM's placeholders.
+	Identify string
+
+	// Record affects a row if the table's ID is not the second parameter, and then remembers the new ID until the transaction
+	// ends. It has GORM's placeholders.
+	Record string
+
+	// IsRecorded returns whether the table has that remembered ID. It has the driver's placeholders.
+	IsRecorded string
+}
+
+// ColumnScanner describes a driver that scans some types directly into a variable, but only from the row that its connection is
+// reading. To scan a buffered value, the server has to return it again.
+type ColumnScanner interface {
+	// ConverterOf returns who can scan a value into dest.
+	ConverterOf(dest any) Converter
+
+	// EchoQuery returns a query, and its one argument, that has a row for each of the column's values.
+	EchoQuery(column *sql.ColumnType, values []driver.Value) (query string, arg any, err error)
+}
+
+// Converter is who can scan a value into a variable.
+type Converter int
+
+// The converters.
+const (
+	DatabaseSQL Converter = iota // Every driver leaves the variable to database/sql.
+	EitherOne                    // database/sql either fails, or has the driver's result.
+	DriverOnly
+)
 
 // LocalSettings restores the settings and closes the cursors that last until their transaction ends.
 type LocalSettings interface {

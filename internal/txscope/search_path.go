@@ -29,23 +29,19 @@ type keyTable struct {
 	movedByInnerCall atomic.Bool
 }
 
-// keyTableOID returns an expression for the table that a parameter names. It is 'none' if there is no such table.
-func keyTableOID(placeholder string) string {
-	return "coalesce(CAST(CAST(to_regclass(" + placeholder + ") AS oid) AS text), 'none')"
-}
-
 // movedKeyTables has the pools on which a handler has switched to another key table. The transaction itself remembers
 // that table, in a setting. Calls on other pools need not read it.
 var movedKeyTables poolmap.Map[bool]
 
 // saveKeyTable is called before db runs a statement that changes the search path for the transaction.
 func (s *Scope) saveKeyTable(db *gorm.DB) {
-	if s.Parent == nil || s.keyTable.original.Load() != nil || mocked.Is(s.Database()) {
+	queries := s.Subtx.Transaction().Traits.MovedTable
+	if queries == nil || s.Parent == nil || s.keyTable.original.Load() != nil || mocked.Is(s.Database()) {
 		return
 	}
 	var oid string
 	// Only a mock or a broken transaction fails this query, and the handler's own statement then reports the latter.
-	if newStatement(db).Raw("SELECT "+keyTableOID("?"), store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
+	if newStatement(db).Raw(queries.Identify, store.QuoteName(s.Key.Table)).Find(&oid).Error == nil {
 		s.keyTable.original.CompareAndSwap(nil, &oid)
 	}
 }
@@ -57,7 +53,7 @@ func (s *Scope) recordMovedKeyTable() error {
 	if original == nil {
 		return nil
 	}
-	query := "SELECT set_config('idempotency.moved_key_table', oid, true) FROM (SELECT " + keyTableOID("?") + " AS oid) AS t WHERE oid <> ?"
+	query := s.Subtx.Transaction().Traits.MovedTable.Record
 	result := newStatement(s.Tx).Exec(query, store.QuoteName(s.Key.Table), *original)
 	if result.Error != nil && !s.Store.IsTxAborted(result.Error) { // The commit explains an aborted transaction.
 		return fmt.Errorf("idempotency: check the search path: %w", result.Error)
@@ -76,16 +72,16 @@ func (s *Scope) recordMovedKeyTable() error {
 
 // CheckKeyTable returns an error if a joined call on db would use a table that an earlier handler has switched to.
 func (s *Scope) CheckKeyTable(db *gorm.DB) error {
-	if !s.mayFollowMove(s.Pool) {
+	queries := s.Parent.Transaction().Traits.MovedTable
+	if queries == nil || !s.mayFollowMove(s.Pool) {
 		return nil
 	}
 	tx, err := s.Parent.Tx() // Unlike db, this handle is safe while other calls are using the transaction.
 	if err != nil {
 		return err
 	}
-	query := "SELECT coalesce(current_setting('idempotency.moved_key_table', true) = " + keyTableOID("$1") + ", false)"
 	var moved bool
-	if err := tx.QueryRowContext(db.Statement.Context, query, store.QuoteName(s.Key.Table)).Scan(&moved); err != nil {
+	if err := tx.QueryRowContext(db.Statement.Context, queries.IsRecorded, store.QuoteName(s.Key.Table)).Scan(&moved); err != nil {
 		return fmt.Errorf("idempotency: check the search path: %w", err)
 	}
 	if moved {
