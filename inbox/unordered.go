@@ -12,7 +12,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/txscope"
 	"github.com/gorm-idempotency/idempotency/webhook"
 )
@@ -36,7 +35,7 @@ func callOrderingKey(orderingKeyOf func(webhook.Event) (string, error), event we
 // returns an error, because only a redelivery can give the event its key.
 func (in *Inbox) keepUnordered(ctx context.Context, message Message, earlierID string, cause error) error {
 	reason := quotedError{cause}
-	if mocked.Is(in.executor().Pool) { // No test could foresee the statements.
+	if in.keys.IsMock() { // No test could foresee the statements.
 		return fmt.Errorf("inbox: %w", reason)
 	}
 	message.OrderingKey = ""

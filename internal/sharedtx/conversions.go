@@ -7,7 +7,6 @@ import (
 	"reflect"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // A driver.Valuer or a sql.Scanner may query the database. This package therefore calls those of a statement's arguments and
@@ -63,7 +62,7 @@ func (t *Transaction) evaluateValuers(args []any) error {
 			arg = named.Value
 		}
 		valuer, isValuer := arg.(driver.Valuer)
-		if !isValuer || t.leavesToDriver(valuer) || mocked.Is(t.Pool) {
+		if !isValuer || t.leavesToDriver(valuer) {
 			continue
 		}
 		value, err := valuer.Value()

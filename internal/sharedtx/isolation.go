@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // The methods in this file require the connection lock.
@@ -54,7 +53,7 @@ func (t *Transaction) ConnectionLevel(ctx context.Context) (sql.IsolationLevel, 
 }
 
 func (t *Transaction) queryLevel(ctx context.Context) (sql.IsolationLevel, error) {
-	if mocked.Is(t.Pool) {
+	if t.Traits.RejectsChecks {
 		return sql.LevelReadCommitted, nil
 	}
 	var name string

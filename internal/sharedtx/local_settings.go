@@ -7,7 +7,6 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // SET LOCAL lasts until the transaction ends, but a nested transaction is only a savepoint. Its rollback restores
@@ -89,7 +88,7 @@ func (s *Subtx) settingsTx() *Subtx {
 
 // mustRestore reports whether the commit of tx must end its settings and cursors, because the server does not.
 func (t *Transaction) mustRestore(tx *Subtx) bool {
-	return t.Traits.LocalSettings != nil && t.isOpen(tx) && !mocked.Is(t.Pool)
+	return t.Traits.LocalSettings != nil && t.isOpen(tx)
 }
 
 // saveSettings reads those of the settings that the transaction of s has not changed yet.

@@ -5,7 +5,6 @@ import (
 	"errors"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // This file keeps a nested read-only transaction from writing. It acts on each statement that may write, because other handles
@@ -28,7 +27,7 @@ func (s *Subtx) checkReadOnly(query string) error {
 	}
 	t := s.t
 	syntax := t.Dialect.Syntax()
-	serverDecides := t.Traits.ReadOnly != nil && !mocked.Is(t.Pool)
+	serverDecides := t.Traits.ReadOnly != nil
 	isDo := syntax.HidesErrors(query)
 	if serverDecides || isDo || syntax.LeavesData(query) || sqltext.IsLockingRead(query) {
 		return nil

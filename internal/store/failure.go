@@ -35,8 +35,9 @@ type FailureWriter interface {
 	// IsTransient reports whether a statement failed for a transient reason, such as a lost connection.
 	IsTransient(err error) bool
 
-	// HasRowLocks is [Store.HasRowLocks].
+	// HasRowLocks and IsMock are those of the [Store].
 	HasRowLocks() bool
+	IsMock() bool
 }
 
 const (

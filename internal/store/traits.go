@@ -30,6 +30,10 @@ type Traits struct {
 	// HasStoredFunctions reports that a SELECT can call a function that writes.
 	HasStoredFunctions bool
 
+	// RejectsChecks reports that the connection rejects the statements with which the library checks on a transaction, or
+	// rolls a read-only statement back. The library then does without them.
+	RejectsChecks bool
+
 	// CommitGuard encloses work during which COMMIT fails, and rolls back. A database needs it if a claim completes its key,
 	// so that an early COMMIT would store that key. It requires AcceptsStatementLists.
 	CommitGuard *Enclosure

@@ -67,6 +67,6 @@
 //
 // # Imports
 //
-// The package may import GORM, its own subpackages, sharedtx, goroutine, store, mocked, verdict, logline and the packages
+// The package may import GORM, its own subpackages, sharedtx, goroutine, store, verdict, logline and the packages
 // in sqlconn, but not the root package or the store of a particular database.
 package txscope

@@ -9,7 +9,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // A local change of PostgreSQL's search path outlasts a joined call. If the name of the key table then refers to another
@@ -36,7 +35,7 @@ var movedKeyTables poolmap.Map[bool]
 // saveKeyTable is called before db runs a statement that changes the search path for the transaction.
 func (s *Scope) saveKeyTable(db *gorm.DB) {
 	queries := s.Subtx.Transaction().Traits.MovedTable
-	if queries == nil || s.Parent == nil || s.keyTable.original.Load() != nil || mocked.Is(s.Database()) {
+	if queries == nil || s.Parent == nil || s.keyTable.original.Load() != nil {
 		return
 	}
 	var oid string

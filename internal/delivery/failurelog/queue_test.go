@@ -56,6 +56,8 @@ func (f *fake) WithLockTimeout(q store.Querier, timeout time.Duration) store.Que
 
 func (*fake) HasRowLocks() bool { return true }
 
+func (*fake) IsMock() bool { return false }
+
 func (*fake) IsTableInaccessible(error) bool { return false }
 
 func (*fake) IsTransient(err error) bool { return errors.Is(err, driver.ErrBadConn) }

@@ -25,6 +25,15 @@ func New(table store.Table) Set {
 	}
 }
 
+// NewForMocks is [New] for the handles that use go-sqlmock.
+func NewForMocks(table store.Table) Set {
+	return Set{
+		"postgres": postgres.NewForMock(table),
+		"mysql":    mysql.NewForMock(table),
+		"sqlite":   sqlite.NewForMock(table),
+	}
+}
+
 // For returns the store for the name of a GORM dialect, or an error that wraps store.ErrUnsupported.
 func (s Set) For(dialect string) (store.Store, error) {
 	found, supported := s[dialect]

@@ -3,6 +3,8 @@
 // the background, lock reservations, the isolation level, the settings of Citus and of a store, and the checks of a
 // connection or a transaction.
 //
+// A call asks [Is] once, to choose between a plugin's two stores for its database. All other code asks that store, or its [Traits].
+//
 // The package may import GORM and package store. It does not import go-sqlmock, which applications must not link.
 package mocked
 
@@ -65,6 +67,18 @@ func isMockDriver(d driver.Driver) bool {
 	return concrete.IsValid() && strings.Contains(concrete.Type().PkgPath(), "/DATA-DOG/go-sqlmock")
 }
 
+// Traits returns the traits of a mock that stands in for a database.
+func Traits(traits store.Traits) store.Traits {
+	traits.RejectsChecks = true
+	traits.CommitGuard = nil
+	traits.ReadOnly = nil
+	traits.MovedTable = nil
+	traits.LocalSettings = nil
+	traits.SettingsWatcher = nil
+	traits.LeavesToDriver = func(driver.Valuer) bool { return true } // A mock may have its own converter.
+	return traits
+}
+
 // ClaimID is what gormtest makes a mock return for a claim on PostgreSQL: the encoded time 2000-01-01 00:00 UTC.
 const ClaimID = "0000000000000000"
 
@@ -77,19 +91,10 @@ var observer func(db *gorm.DB, keys store.Store)
 // Observe sets the function that [Register] calls for a mock. It may be called only during package initialization.
 func Observe(fn func(db *gorm.DB, keys store.Store)) { observer = fn }
 
-// Adaptable is implemented by a store that must know that it has a mock.
-type Adaptable interface{ AdaptToMock() }
-
-// Register is called for each handle that a plugin is registered on, with the plugin's store for it. If the handle uses
-// a mock, Register reports that to the store, and to gormtest, which cannot otherwise learn the dialect of a mock.
+// Register is called for each handle that a plugin is registered on, with the plugin's store for it. It reports a mock to
+// gormtest, which cannot otherwise learn the dialect of a mock.
 func Register(db *gorm.DB, keys store.Store) {
-	if !Is(db.ConnPool) {
-		return
-	}
-	if adaptable, ok := keys.(Adaptable); ok {
-		adaptable.AdaptToMock()
-	}
-	if observer != nil {
+	if keys.IsMock() && observer != nil {
 		observer(db, keys)
 	}
 }

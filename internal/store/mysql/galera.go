@@ -13,7 +13,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // Galera rolls a transaction back if it blocks a replicated write or a schema change, and reports that to its current or
@@ -131,8 +130,8 @@ func checkCallerTx(pool gorm.ConnPool, prepareStmt bool) error {
 }
 
 // checkJoinedWrite is checkCallerTx for an operation without a claim, such as adding a message. e may be in any transaction.
-func checkJoinedWrite(ctx context.Context, e store.Executor) error {
-	if !isInCallerTx(e) {
+func (s *Store) checkJoinedWrite(ctx context.Context, e store.Executor) error {
+	if !s.isInCallerTx(e) {
 		return nil
 	}
 	if err := inspectPool(ctx, e); err != nil {
@@ -143,8 +142,8 @@ func checkJoinedWrite(ctx context.Context, e store.Executor) error {
 
 // guardedInCallerTx is guarded for a read without a claim. It leaves e unchanged unless that is in the application's transaction
 // on Galera.
-func guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, error) {
-	if !isInCallerTx(e) {
+func (s *Store) guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, error) {
+	if !s.isInCallerTx(e) {
 		return e, nil
 	}
 	if err := inspectPool(ctx, e); err != nil {
@@ -157,8 +156,8 @@ func guardedInCallerTx(ctx context.Context, e store.Executor) (store.Executor, e
 }
 
 // isInCallerTx reports whether e is in a transaction that the application has begun, and has a Pool that can be inspected.
-func isInCallerTx(e store.Executor) bool {
-	return isComparable(e.Pool) && isUnsharedTx(e.Conn) && !mocked.Is(e.Pool)
+func (s *Store) isInCallerTx(e store.Executor) bool {
+	return isComparable(e.Pool) && isUnsharedTx(e.Conn) && !s.isMock
 }
 
 // inspectPool takes the place of the schema check in a process that has not claimed a key, and may never do so.

@@ -10,17 +10,20 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 	"github.com/gorm-idempotency/idempotency/internal/store/sqlbase"
 )
 
 // inbox implements store.Inbox.
-type inbox struct{ sqlbase.Inbox }
+type inbox struct {
+	sqlbase.Inbox
+
+	keys *Store
+}
 
 // Inbox implements store.Store.
 func (s *Store) Inbox() store.Inbox {
 	name := s.table.Inbox().QuotedWith(s.QuoteIdent)
-	return inbox{Inbox: sqlbase.Inbox{
+	return inbox{keys: s, Inbox: sqlbase.Inbox{
 		Table:            s.table.Inbox(),
 		Name:             name,
 		RunInTx:          s.RunInTx,
@@ -138,7 +141,7 @@ func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, me
 			_, err = e.Exec(ctx, "COMMIT")
 		}
 	}
-	if err != nil && !mocked.Is(conn) {
+	if err != nil && !i.keys.isMock {
 		// The connection may be left in that transaction, or lead to a server that has become read-only.
 		_ = conn.Raw(func(any) error { return driver.ErrBadConn })
 	}
@@ -147,7 +150,7 @@ func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, me
 
 // AddJoined implements store.Inbox.
 func (i inbox) AddJoined(ctx context.Context, e store.Executor, message store.NewMessage) error {
-	if err := checkJoinedWrite(ctx, e); err != nil {
+	if err := i.keys.checkJoinedWrite(ctx, e); err != nil {
 		return i.WrapError("add the message", err)
 	}
 	if err := i.checkPacketLimit(ctx, e, message.Payload); err != nil {

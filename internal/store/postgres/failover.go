@@ -11,7 +11,6 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltx"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/store/mocked"
 )
 
 // After a switchover, the old primary may keep its connections and reject their writes. Drivers choose a server only when they
@@ -19,15 +18,15 @@ import (
 
 // discardIfReadOnly keeps the connection of a transaction from returning to pool if err shows that it is read-only. The library
 // must have begun the transaction, because a caller's may be read-only on purpose.
-func discardIfReadOnly(pool, tx gorm.ConnPool, err error) {
-	if isReadOnly(err) && canReconnect(gormconn.Unwrap(pool)) {
+func (s *Store) discardIfReadOnly(pool, tx gorm.ConnPool, err error) {
+	if isReadOnly(err) && s.canReconnect(gormconn.Unwrap(pool)) {
 		sqltx.DiscardOnEnd(gormconn.Unwrap(tx))
 	}
 }
 
 // autocommit runs a write that needs no transaction, and discards its connection if that is read-only.
-func autocommit(ctx context.Context, e store.Executor, query string, args ...any) (changed int64, err error) {
-	if canReconnect(e.Conn) {
+func (s *Store) autocommit(ctx context.Context, e store.Executor, query string, args ...any) (changed int64, err error) {
+	if s.canReconnect(e.Conn) {
 		e.Conn = discardingPool{DB: e.Conn.(*sql.DB)}
 	}
 	return e.Exec(ctx, query, args...)
@@ -57,9 +56,9 @@ func (p discardingPool) ExecContext(ctx context.Context, query string, args ...a
 
 // canReconnect reports whether conn is known to replace a discarded connection. A mock and an application's *sql.Conn cannot, and
 // a custom pool may wrap either.
-func canReconnect(conn gorm.ConnPool) bool {
-	pool, isPool := conn.(*sql.DB)
-	return isPool && !mocked.Is(pool)
+func (s *Store) canReconnect(conn gorm.ConnPool) bool {
+	_, isPool := conn.(*sql.DB)
+	return isPool && !s.isMock
 }
 
 func isReadOnly(err error) bool { return SQLState(err) == "25006" } // read_only_sql_transaction

@@ -42,7 +42,7 @@ func (t *pipelinedTx) Claim(key store.Key, digest []byte, earlierIDs ...string) 
 	ctx, cancel := t.claimContext()
 	defer cancel()
 	state, err := claim(ctx, t, key, digest, earlierIDs)
-	discardIfReadOnly(t.pool, t.executor.Conn, err)
+	t.store.discardIfReadOnly(t.pool, t.executor.Conn, err)
 	return state, claimError(ctx, err)
 }
 

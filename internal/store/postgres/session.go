@@ -17,9 +17,6 @@ type sessionHabits struct {
 
 // WatchSettings implements store.SettingsWatcher.
 func (s *Store) WatchSettings(query string, args []any) {
-	if s.onMock.Load() {
-		return
-	}
 	role, searchPath := sqltext.RoleAndPathChanges(query, args)
 	if role != sqltext.Unchanged {
 		s.session.switchesRole.Store(true)

@@ -2,8 +2,7 @@ package postgres
 
 import "github.com/gorm-idempotency/idempotency/internal/store"
 
-// Traits implements store.Store.
-func (s *Store) Traits() store.Traits {
+func newTraits(s *Store) store.Traits {
 	return store.Traits{
 		ErrorAbortsTx:         true,
 		AbortedSQLState:       "25P02", // in_failed_sql_transaction
