@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/weakmap"
 )
 
 // The methods in this file require the connection lock.
@@ -16,7 +16,7 @@ import (
 const levelLifetime = time.Minute
 
 // poolLevels saves each transaction the query for its level.
-var poolLevels poolmap.Map[poolLevel]
+var poolLevels weakmap.Map[poolLevel]
 
 type poolLevel struct {
 	level  sql.IsolationLevel

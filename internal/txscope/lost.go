@@ -8,12 +8,12 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/weakmap"
 )
 
 // lostTransactions has the transient error after which the library has rolled back a caller's *sql.Tx. database/sql then returns
 // only sql.ErrTxDone, as it does after the caller's own Commit. Other types of transaction are left out, because they may be reused.
-var lostTransactions poolmap.Map[error]
+var lostTransactions weakmap.Map[error]
 
 // WithLoss adds that error to the error of a later statement on db.
 func WithLoss(db *gorm.DB, err error) error {

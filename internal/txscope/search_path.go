@@ -7,7 +7,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/weakmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -30,7 +30,7 @@ type keyTable struct {
 
 // movedKeyTables has the pools on which a handler has switched to another key table. The transaction itself remembers
 // that table, in a setting. Calls on other pools need not read it.
-var movedKeyTables poolmap.Map[bool]
+var movedKeyTables weakmap.Map[bool]
 
 // saveKeyTable is called before db runs a statement that changes the search path for the transaction.
 func (s *Scope) saveKeyTable(db *gorm.DB) {

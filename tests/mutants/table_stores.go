@@ -172,7 +172,7 @@ var mysqlAndSQLiteMutants = []mutant{
 	},
 	{
 		name:  "closed-pool-is-retained",
-		file:  "internal/sqlconn/poolmap/poolmap.go",
+		file:  "internal/sqlconn/weakmap/weakmap.go",
 		old:   "pointer.Kind() != reflect.Pointer ||",
 		new:   "true ||",
 		pkg:   "tests/transactions",

@@ -10,8 +10,8 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/sharedtx"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/sqltext"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/weakmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -46,7 +46,7 @@ const (
 )
 
 // poolKinds does not depend on a table, so the stores of all plugins and inboxes share it.
-var poolKinds poolmap.Map[poolKind]
+var poolKinds weakmap.Map[poolKind]
 
 func kindOf(pool gorm.ConnPool) poolKind {
 	if !isComparable(pool) {

@@ -9,7 +9,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
-	"github.com/gorm-idempotency/idempotency/internal/sqlconn/poolmap"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/weakmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -19,7 +19,7 @@ import (
 //
 // The zero value is ready for use. It is safe for concurrent use.
 type CheckedPools struct {
-	pools poolmap.Map[Server]
+	pools weakmap.Map[Server]
 
 	// running maps a pool to its *runningCheck.
 	running sync.Map

@@ -1,4 +1,4 @@
-package poolmap
+package weakmap
 
 import (
 	"database/sql"
