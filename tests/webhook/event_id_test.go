@@ -28,7 +28,12 @@ func TestEventIDCommitsOnly2xx(t *testing.T) {
 				}
 				return nil
 			},
-			Challenge: func(body []byte) ([]byte, bool) { return nil, string(body) == "anybody there?" },
+			Reply: func(_ http.Header, body []byte) *webhook.Reply {
+				if string(body) == "anybody there?" {
+					return &webhook.Reply{}
+				}
+				return nil
+			},
 		}
 		runs := 0
 		handler := webhook.EventID(db, bank)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
