@@ -11,7 +11,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency/internal/dsn"
 	"github.com/gorm-idempotency/idempotency/internal/store"
-	"github.com/gorm-idempotency/idempotency/internal/tempdb/pgtemplate"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/dbname"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -21,7 +21,7 @@ type mysqlServer struct{ config *mysql.Config }
 // staleDatabasesQuery selects the test databases that killed processes have left: those that are more than a day old,
 // and have no connections.
 const staleDatabasesQuery = `SELECT SCHEMA_NAME FROM information_schema.SCHEMATA
-WHERE SCHEMA_NAME REGEXP '` + pgtemplate.DatabaseNamePattern + `'
+WHERE SCHEMA_NAME REGEXP '` + dbname.Pattern + `'
   AND SUBSTRING_INDEX(SUBSTRING_INDEX(SCHEMA_NAME, '_', 2), '_', -1) < UNIX_TIMESTAMP() - 86400
   AND NOT EXISTS (SELECT 1 FROM information_schema.PROCESSLIST WHERE CAST(DB AS BINARY) = CAST(SCHEMA_NAME AS BINARY))`
 
@@ -42,7 +42,7 @@ func openMySQLServer(serverDSN string) (mysqlServer, error) {
 
 // Empty implements server. If the server's default is already utf8mb4, naming it would replace the server's collation.
 func (s mysqlServer) Empty() (string, error) {
-	name := pgtemplate.NewDatabaseName()
+	name := dbname.New()
 	return name, s.connect("", func(ctx context.Context, pool *sql.DB) error {
 		const query = "SELECT IF(@@character_set_server = 'utf8mb4', '', ' CHARACTER SET utf8mb4')"
 		var charsetClause string

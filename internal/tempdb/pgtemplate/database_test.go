@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
 
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/dbname"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
@@ -23,7 +24,7 @@ func newShop(t *testing.T) *pgx.Conn {
 	if err != nil {
 		t.Fatal(err)
 	}
-	name := NewDatabaseName()
+	name := dbname.New()
 	if err := server.exec("CREATE DATABASE " + name); err != nil {
 		t.Fatal(err)
 	}

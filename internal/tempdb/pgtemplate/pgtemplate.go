@@ -1,14 +1,12 @@
 // Package pgtemplate gives each test its own PostgreSQL database, by copying a migrated template. It may import pgx,
-// package migrations and package dsn.
+// and the packages migrations, dsn and dbname.
 package pgtemplate
 
 import (
 	"context"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"errors"
-	"fmt"
 	"net/url"
 	"strings"
 	"sync/atomic"
@@ -18,6 +16,7 @@ import (
 	"github.com/jackc/pgx/v5/stdlib"
 
 	"github.com/gorm-idempotency/idempotency/internal/dsn"
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/dbname"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -61,7 +60,7 @@ func Open(serverDSN string, maxIdle int, options ...migrations.Option) (*Templat
 	if t.endsInEmptyValue() {
 		t.dsn += "''"
 	}
-	if _, err := t.configOf(NewDatabaseName()); err != nil {
+	if _, err := t.configOf(dbname.New()); err != nil {
 		return nil, err
 	}
 	if err := t.prepare(); err != nil {
@@ -73,7 +72,7 @@ func Open(serverDSN string, maxIdle int, options ...migrations.Option) (*Templat
 // endsInEmptyValue reports whether the DSN ends in a keyword, such as "password=", that would take an appended setting
 // for its value. Only the parser can tell that from a value that ends in "=".
 func (t *Template) endsInEmptyValue() bool {
-	_, err := t.configOf(NewDatabaseName())
+	_, err := t.configOf(dbname.New())
 	return err != nil && strings.HasSuffix(t.dsn, "=")
 }
 
@@ -84,7 +83,7 @@ func (t *Template) Copy() (string, error) { return t.copyOf(t.name) }
 func (t *Template) Empty() (string, error) { return t.copyOf("template0") }
 
 func (t *Template) copyOf(original string) (string, error) {
-	name := NewDatabaseName()
+	name := dbname.New()
 	if err := t.exec("CREATE DATABASE " + name + " TEMPLATE " + original + t.copyStrategy); err != nil {
 		return "", err
 	}
@@ -200,7 +199,7 @@ func (t *Template) exists(ctx context.Context, conn *pgx.Conn) (exists bool, err
 // create builds the template under a temporary name and then renames it, so a killed process cannot leave an
 // incomplete one. Connections to it are disallowed, because an open connection would prevent copying it.
 func (t *Template) create(ctx context.Context, conn *pgx.Conn) error {
-	draft := NewDatabaseName()
+	draft := dbname.New()
 	if _, err := conn.Exec(ctx, "CREATE DATABASE "+draft+" TEMPLATE template0"); err != nil {
 		return err
 	}
@@ -242,19 +241,11 @@ func templateName(role string, options []migrations.Option) (string, error) {
 	return "gormtest_template_" + hex.EncodeToString(sum[:8]), nil
 }
 
-// DatabaseNamePattern is a regular expression for the results of [NewDatabaseName].
-const DatabaseNamePattern = `^gormtest_[0-9]{10}_[0-9a-z]{26}$`
-
-// NewDatabaseName returns gormtest_<unix time>_<random>. The time lets a later process recognize a stale database.
-func NewDatabaseName() string {
-	return fmt.Sprintf("gormtest_%d_%s", time.Now().Unix(), strings.ToLower(rand.Text()))
-}
-
 // dropStaleDatabases drops the test databases that killed processes have left: those that are more than a day old,
 // belong to the current role, and have no connections.
 func dropStaleDatabases(ctx context.Context, conn *pgx.Conn) error {
 	rows, err := conn.Query(ctx, `SELECT datname FROM pg_database
-		WHERE datname ~ '`+DatabaseNamePattern+`' AND pg_get_userbyid(datdba) = current_user
+		WHERE datname ~ '`+dbname.Pattern+`' AND pg_get_userbyid(datdba) = current_user
 		AND to_timestamp(split_part(datname, '_', 2)::bigint) < now() - interval '1 day'`)
 	if err != nil {
 		return err

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/gorm-idempotency/idempotency/internal/tempdb/dbname"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 )
 
@@ -23,7 +24,7 @@ func TestConcurrentServerSetup(t *testing.T) {
 	}
 	old := fmt.Sprintf("gormtest_%d_", time.Now().Add(-25*time.Hour).Unix())
 	random := strings.Repeat("a", 25)
-	kept := []string{NewDatabaseName(), old + "mine", "my_" + old + random + "a", old + random + "b", old + random + "c"}
+	kept := []string{dbname.New(), old + "mine", "my_" + old + random + "a", old + random + "b", old + random + "c"}
 	for _, name := range append(kept, old+random+"d") {
 		if _, err := db.Exec("CREATE DATABASE " + name); err != nil {
 			t.Fatal(err)
