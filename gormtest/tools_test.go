@@ -21,6 +21,7 @@ import (
 	"gorm.io/gorm/logger"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/gormconn"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testpg"
 	"github.com/gorm-idempotency/idempotency/pipeline"
 	"github.com/gorm-idempotency/idempotency/webhook"
@@ -383,9 +384,9 @@ func TestFixtureWithoutHeaderIsSigned(t *testing.T) {
 // The compiler inlines small functions, and names the function literals in them after the caller.
 func TestInlinedLibraryCodeIsNotAUserFrame(t *testing.T) {
 	t.Parallel()
-	for file, want := range map[string]bool{moduleDir + "gormtest/record.go": false, "/shop/pay.go": true} {
-		if got := isUserFrame("example.org/shop.Pay.(*Recorder).Transport.func1", file); got != want {
-			t.Errorf("isUserFrame in %s: got %t, want %t", file, got, want)
+	for file, want := range map[string]bool{moduleDir + "gormtest/record.go": true, "/shop/pay.go": false} {
+		if got := isInfrastructure(runtime.Frame{Function: "example.org/shop.Pay.(*Recorder).Transport.func1", File: file}); got != want {
+			t.Errorf("isInfrastructure in %s: got %t, want %t", file, got, want)
 		}
 	}
 }
@@ -407,7 +408,7 @@ func TestUserPositionSkipsOnlyTheQueriesOfGen(t *testing.T) {
 		{[]runtime.Frame{create, gen, query, otherGenerator, handler}, "/shop/store/store.gen.go:4"},
 		{[]runtime.Frame{create, otherGenerator, handler}, "/shop/store/store.gen.go:4"},
 	} {
-		if got := userPosition(c.stack); got != c.want {
+		if got := gormconn.LineOutside(slices.Values(c.stack), isInfrastructure); got != c.want {
 			t.Errorf("got %s, want %s for %v", got, c.want, c.stack)
 		}
 	}
