@@ -214,7 +214,7 @@ func (c *crashTest) checkRecovery(event int, location, response string, err erro
 	}
 	wouldBeDropped := idempotency.Decide(err) == idempotency.DeadLetter
 	if wouldBeDropped && changes.claims() < c.baseline.claims() {
-		c.t.Fatalf("gormtest: event %d got an error that is not Retryable, but was not committed, when the connection broke %s: %v\n"+
+		c.t.Fatalf("gormtest: event %d got an error for which Decide returns DeadLetter, but was not committed, when the connection broke %s: %v\n"+
 			"a queue would not deliver it again: return the database's error, and use Permanent only after a specific one", event, location, err)
 	}
 	if succeeded {

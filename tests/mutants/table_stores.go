@@ -125,8 +125,8 @@ var mysqlAndSQLiteMutants = []mutant{
 	{
 		name:  "failed-commit-reaches-the-next-user",
 		file:  "internal/store/sqlite/tx.go",
-		old:   "!holdsConn && !mocked.Is(w.origin)",
-		new:   "!holdsConn && mocked.Is(w.origin)",
+		old:   "!holdsConn && !w.isMock",
+		new:   "!holdsConn && w.isMock",
 		pkg:   "tests/stores",
 		tests: []string{"TestBusyCommitIsInvisibleToTheNextUser"},
 	},

@@ -108,7 +108,7 @@ var webhookMutants = []mutant{
 	},
 	{
 		name:  "mismatch-of-an-earlier-key-is-ignored",
-		file:  "call.go",
+		file:  "event_call.go",
 		old:   "c.options.Earlier.Shared && errors.Is",
 		new:   "errors.Is",
 		pkg:   "tests/webhook",
