@@ -12,8 +12,6 @@ type lexer struct {
 	mysql bool
 	// noBackslashEscapes applies MySQL's NO_BACKSLASH_ESCAPES mode.
 	noBackslashEscapes bool
-	// tracksVersioned skips the end of a versioned comment. Otherwise it is read as tokens, which a rewrite must keep.
-	tracksVersioned bool
 
 	pos int
 	// depth is the number of open parentheses.
