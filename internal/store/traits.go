@@ -56,6 +56,33 @@ type Traits struct {
 	QueryGuard      QueryGuard
 }
 
+// Profile implements the methods of [Store] that describe its database. Each store embeds one.
+type Profile struct {
+	traits Traits
+	isMock bool
+}
+
+// NewProfile returns the profile of a real database.
+func NewProfile(traits Traits) Profile { return Profile{traits: traits} }
+
+// Traits implements Store.
+func (p *Profile) Traits() Traits { return p.traits }
+
+// IsMock implements Store.
+func (p *Profile) IsMock() bool { return p.isMock }
+
+// AdaptToMock implements Store.
+func (p *Profile) AdaptToMock() {
+	p.isMock = true
+	p.traits.RejectsChecks = true
+	p.traits.CommitGuard = nil
+	p.traits.ReadOnly = nil
+	p.traits.MovedTable = nil
+	p.traits.LocalSettings = nil
+	p.traits.SettingsWatcher = nil
+	p.traits.LeavesToDriver = func(driver.Valuer) bool { return true } // A mock may have its own converter.
+}
+
 // Enclosure has the statements that begin and end a state of a transaction.
 type Enclosure struct{ Begin, End string }
 

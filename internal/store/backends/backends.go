@@ -27,11 +27,11 @@ func New(table store.Table) Set {
 
 // NewForMocks is [New] for the handles that use go-sqlmock.
 func NewForMocks(table store.Table) Set {
-	return Set{
-		"postgres": postgres.NewForMock(table),
-		"mysql":    mysql.NewForMock(table),
-		"sqlite":   sqlite.NewForMock(table),
+	set := New(table)
+	for _, keys := range set {
+		keys.AdaptToMock()
 	}
+	return set
 }
 
 // For returns the store for the name of a GORM dialect, or an error that wraps store.ErrUnsupported.

@@ -3,7 +3,7 @@
 // the background, lock reservations, the isolation level, the settings of Citus and of a store, and the checks of a
 // connection or a transaction.
 //
-// A call asks [Is] once, to choose between a plugin's two stores for its database. All other code asks that store, or its [Traits].
+// A call asks [Is] once, to choose between a plugin's two stores for its database. All other code asks that store, or its traits.
 //
 // The package may import GORM and package store. It does not import go-sqlmock, which applications must not link.
 package mocked
@@ -65,18 +65,6 @@ func driverOf(pool *sql.DB) driver.Driver {
 func isMockDriver(d driver.Driver) bool {
 	concrete := reflect.Indirect(reflect.ValueOf(d))
 	return concrete.IsValid() && strings.Contains(concrete.Type().PkgPath(), "/DATA-DOG/go-sqlmock")
-}
-
-// Traits returns the traits of a mock that stands in for a database.
-func Traits(traits store.Traits) store.Traits {
-	traits.RejectsChecks = true
-	traits.CommitGuard = nil
-	traits.ReadOnly = nil
-	traits.MovedTable = nil
-	traits.LocalSettings = nil
-	traits.SettingsWatcher = nil
-	traits.LeavesToDriver = func(driver.Valuer) bool { return true } // A mock may have its own converter.
-	return traits
 }
 
 // ClaimID is what gormtest makes a mock return for a claim on PostgreSQL: the encoded time 2000-01-01 00:00 UTC.

@@ -157,7 +157,7 @@ func (s *Store) guardedInCallerTx(ctx context.Context, e store.Executor) (store.
 
 // isInCallerTx reports whether e is in a transaction that the application has begun, and has a Pool that can be inspected.
 func (s *Store) isInCallerTx(e store.Executor) bool {
-	return isComparable(e.Pool) && isUnsharedTx(e.Conn) && !s.isMock
+	return isComparable(e.Pool) && isUnsharedTx(e.Conn) && !s.IsMock()
 }
 
 // inspectPool takes the place of the schema check in a process that has not claimed a key, and may never do so.

@@ -141,7 +141,7 @@ func (i inbox) addOnPool(ctx context.Context, e store.Executor, pool *sql.DB, me
 			_, err = e.Exec(ctx, "COMMIT")
 		}
 	}
-	if err != nil && !i.keys.isMock {
+	if err != nil && !i.keys.IsMock() {
 		// The connection may be left in that transaction, or lead to a server that has become read-only.
 		_ = conn.Raw(func(any) error { return driver.ErrBadConn })
 	}

@@ -70,7 +70,7 @@ func anyIsHeld(tx keySteps, source string, eventIDs []string) (bool, error) {
 	return false, nil
 }
 
-func (t *baseTx) isOnMock() bool { return t.store.isMock }
+func (t *baseTx) isOnMock() bool { return t.store.IsMock() }
 
 func (t *baseTx) findInTx(key store.Key) (*store.Row, error) { return t.find(t.ctx, key) }
 

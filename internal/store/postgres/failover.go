@@ -58,7 +58,7 @@ func (p discardingPool) ExecContext(ctx context.Context, query string, args ...a
 // a custom pool may wrap either.
 func (s *Store) canReconnect(conn gorm.ConnPool) bool {
 	_, isPool := conn.(*sql.DB)
-	return isPool && !s.isMock
+	return isPool && !s.IsMock()
 }
 
 func isReadOnly(err error) bool { return SQLState(err) == "25006" } // read_only_sql_transaction
