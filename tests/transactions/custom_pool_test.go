@@ -223,7 +223,7 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 					return errors.Join(
 						fixture.WriteOrder(tx),
 						fixture.WriteOrder(db.WithContext(tx.Statement.Context)),
-						fixture.WriteOrder(db),
+						fixture.WriteOrder(fixture.GlobalHandle(db, tx)),
 						fixture.WriteOrder(tx),
 						failure,
 					)
@@ -237,11 +237,11 @@ func TestConnectionWrappingPluginSeesHandlerStatements(t *testing.T) {
 			for _, shared := range []bool{false, true} {
 				_, err := idempotency.Do(db, "s", "savepoint", nil, func(tx *gorm.DB) error {
 					if shared {
-						fixture.CountOrders(t, db, "e")
+						fixture.CountOrders(t, fixture.GlobalHandle(db, tx), "e")
 					}
 					// Rolling back to tx's savepoint also discards the other handle's write.
 					fixture.RequireError(t, tx.Transaction(func(tx *gorm.DB) error {
-						return errors.Join(fixture.WriteOrder(tx), fixture.WriteOrder(db), fixture.ErrRollback)
+						return errors.Join(fixture.WriteOrder(tx), fixture.WriteOrder(fixture.GlobalHandle(db, tx)), fixture.ErrRollback)
 					}), fixture.ErrRollback)
 					return nil
 				})
