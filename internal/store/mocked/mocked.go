@@ -5,7 +5,7 @@
 //
 // A call asks [Is] once, to choose between a plugin's two stores for its database. All other code asks that store, or its traits.
 //
-// The package may import GORM and package store. It does not import go-sqlmock, which applications must not link.
+// The package may import GORM, store and weakmap. It does not import go-sqlmock, which applications must not link.
 package mocked
 
 import (
@@ -16,11 +16,12 @@ import (
 
 	"gorm.io/gorm"
 
+	"github.com/gorm-idempotency/idempotency/internal/sqlconn/weakmap"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // Is reports whether a pool or a *sql.Conn belongs to a mock. It does no I/O.
-func Is(conn store.Querier) (isMock bool) {
+func Is(conn store.Querier) bool {
 	switch conn := conn.(type) {
 	case *sql.DB:
 		return isMockDriver(driverOf(conn))
@@ -28,12 +29,23 @@ func Is(conn store.Querier) (isMock bool) {
 		pool, err := conn.GetDBConn()
 		return err == nil && Is(pool)
 	case *sql.Conn:
+		return isMockConn(conn)
+	default:
+		return Is(embeddedPool(conn))
+	}
+}
+
+// knownConns caches isMockConn, because Raw waits for the connection's running statement, and has no context.
+var knownConns weakmap.Map[bool]
+
+func isMockConn(conn *sql.Conn) bool {
+	isMock, isKnown := knownConns.Load(conn)
+	if !isKnown {
 		_ = conn.Raw(func(driverConn any) error { // The statement that follows reports a closed connection.
 			_, isMock = driverConn.(interface{ ExpectationsWereMet() error })
 			return nil
 		})
-	default:
-		return Is(embeddedPool(conn))
+		knownConns.Swap(conn, isMock)
 	}
 	return isMock
 }

@@ -158,7 +158,7 @@ func (c *call) standaloneBeginner() store.Beginner {
 
 // joinedBeginner creates savepoints in c.parent the way the library does.
 func (c *call) joinedBeginner() store.Beginner {
-	shared := &sharedtx.Transaction{Conn: c.parent, Dialect: c.store, Isolation: c.mode.isolation}
+	shared := &sharedtx.Transaction{Conn: c.parent, Dialect: c.store, Traits: c.store.Traits(), Isolation: c.mode.isolation}
 	root := shared.Root()
 	c.f.Cleanup(root.Close)
 
