@@ -34,17 +34,16 @@ func TestConformanceOnPartitions(t *testing.T) {
 	})
 }
 
-// partitioningScripts returns the two scripts that docs/reference/scale-out.md gives for partitioning an existing table: the
+// partitioningScripts returns the two scripts of docs/reference/partitioning.sql, which partition an existing table: the
 // preparation, and the transaction that switches tables.
 func partitioningScripts(t *testing.T) (prepareSQL, switchSQL string) {
 	t.Helper()
-	text, err := os.ReadFile("../docs/reference/scale-out.md")
+	text, err := os.ReadFile("../docs/reference/partitioning.sql")
 	noError(t, err)
-	_, block, _ := strings.Cut(string(text), "```sql\n-- 1. Beforehand")
-	block, _, _ = strings.Cut(block, "```")
+	_, block, _ := strings.Cut(string(text), "-- 1. Beforehand")
 	prepareSQL, switchSQL, found := strings.Cut(block, "-- 2. The switch")
 	if !found {
-		t.Fatal("docs/reference/scale-out.md has no SQL block for partitioning a table")
+		t.Fatal("docs/reference/partitioning.sql lacks one of its parts")
 	}
 	return "--" + prepareSQL, "BEGIN; --" + strings.ReplaceAll(switchSQL, "app_service", "CURRENT_USER") + "COMMIT"
 }
