@@ -31,7 +31,7 @@ func TestUpdateReplacesOnlyTheMeasuredTable(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			want := committedPages(t)
 			root := writePages(t, want)
-			measured := &table{Columns: []string{"ms"}, Rows: []row{{Name: "PostgreSQL, new row", Values: []spread{exactly(1.5)}}}}
+			measured := &table{Columns: []string{"ms"}, Rows: []row{{Name: "PostgreSQL, quiet", Values: []spread{exactly(1.5)}}}}
 			m := benchmark{name: name, run: oneTable(func(*bench) (*table, error) { return measured, nil })}
 			if err := shortBench(t).update(root, []benchmark{m}, func(*table) error { return nil }); err != nil {
 				t.Fatal(err)
