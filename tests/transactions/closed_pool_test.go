@@ -51,7 +51,11 @@ func useAndClosePool(t *testing.T, dsn string, plugin *idempotency.Plugin, sourc
 	fixture.RequireNoError(t, db.Use(plugin))
 
 	lockAndRespond := func(tx *gorm.DB) error {
-		return errors.Join(fixture.WriteOrder(db), tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&fixture.Order{}, 1).Error, idempotency.Respond(tx, http.StatusOK, "done"))
+		return errors.Join(
+			fixture.WriteOrder(fixture.GlobalHandle(db, tx)),
+			tx.Clauses(clause.Locking{Strength: "UPDATE"}).Take(&fixture.Order{}, 1).Error,
+			idempotency.Respond(tx, http.StatusOK, "done"),
+		)
 	}
 	for range 2 {
 		_, err = idempotency.Do(db, source, "standalone", nil, lockAndRespond)
