@@ -5,6 +5,7 @@ package gormtest_test
 import (
 	"context"
 	"crypto/rand"
+	"database/sql"
 	"errors"
 	"fmt"
 	"maps"
@@ -316,6 +317,10 @@ func TestPausedHandlerShowsASharedField(t *testing.T) {
 			})
 		}
 		fixture.AssertNoError(t, interleave(withContext))
-		fixture.AssertError(t, interleave(withField), idempotency.ErrRefused)
+		want := idempotency.ErrRefused
+		if testdb.IsContextOnly() { // The write has the context of the second handler, whose transaction has ended.
+			want = sql.ErrTxDone
+		}
+		fixture.AssertError(t, interleave(withField), want)
 	}, testdb.RowLocks)
 }
