@@ -145,3 +145,20 @@ func TestContextOnlyIgnoresGoroutines(t *testing.T) {
 		fixture.AssertOrderCount(t, db, "e", 0)
 	})
 }
+
+// A nested handler that has written blocks the statements of other goroutines. Without labels, its own goroutine must still
+// be recognized, or a statement that it sends with the outer handler's context would wait for the nested handler itself.
+func TestContextOnlyNestedHandlerDoesNotWaitForItself(t *testing.T) {
+	t.Parallel()
+	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
+		db := fixture.OpenDB(t, fixture.DBOptions{Config: idempotency.Config{ContextOnly: true}})
+		fixture.RequireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+			outer := db.WithContext(tx.Statement.Context)
+			return fixture.ViaDo(outer, "inner", func(inner *gorm.DB) error {
+				fixture.RequireNoError(t, fixture.WriteOrder(inner))
+				return fixture.WriteOrder(outer)
+			})
+		}))
+		fixture.AssertOrderCount(t, db, "e", 2)
+	})
+}
