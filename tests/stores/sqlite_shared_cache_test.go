@@ -1,6 +1,7 @@
 package stores_test
 
 import (
+	"errors"
 	"testing"
 
 	purego "github.com/libtnb/sqlite"
@@ -32,11 +33,15 @@ func TestKeyInFlightIsNotReplayedByDirtyPoolOnSharedCache(t *testing.T) {
 
 		defer holdInFlight(t, holder, "e")()
 		// A mismatch would be final, although the holder may roll back.
-		for _, payload := range [][]byte{nil, []byte("another payload")} {
-			_, err := idempotency.Replay(dirty, "shop", "e", payload, idempotency.WithWait(0))
-			assertError(t, err, idempotency.ErrInFlight, "")
-			// Do comes last: recording a wrong result as a failure would block the pool's only connection.
-			_, err = idempotency.Do(dirty, "shop", "e", payload, noEffect, idempotency.WithWait(0))
+		payloads := [][]byte{nil, []byte("another payload")}
+		for _, payload := range payloads {
+			if _, err := idempotency.Replay(dirty, "shop", "e", payload, idempotency.WithWait(0)); !errors.Is(err, idempotency.ErrInFlight) {
+				t.Fatalf("Replay: got %v, want ErrInFlight", err)
+			}
+		}
+		// Do comes last: recording a wrong result as a failure would block the pool's only connection.
+		for _, payload := range payloads {
+			_, err := idempotency.Do(dirty, "shop", "e", payload, noEffect, idempotency.WithWait(0))
 			assertError(t, err, idempotency.ErrInFlight, "")
 		}
 	})
