@@ -340,7 +340,7 @@ func TestLargeIntegersInAnAnyKeepTheirDigits(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		db := fixture.OpenDB(t, fixture.DBOptions{})
 		deliverValueTwice(t, db, "map",
-			map[string]any{"id": int64(large), "n": 1<<53 - 1, "x": 0.5},
+			map[string]any{"id": int64(large), "n": int64(1<<53 - 1), "x": 0.5},
 			map[string]any{"id": int64(large), "n": float64(1<<53 - 1), "x": 0.5},
 			`{"id":9007199254740993,"n":9007199254740991,"x":0.5}`)
 		deliverValueTwice[any](t, db, "any", int64(-large), int64(-large), "-9007199254740993")
