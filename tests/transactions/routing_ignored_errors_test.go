@@ -1,6 +1,7 @@
 package transactions
 
 import (
+	"strings"
 	"sync"
 	"testing"
 
@@ -61,7 +62,7 @@ func TestLockProbeThatIsRepeatedUntilItSucceedsCommits(t *testing.T) {
 	t.Parallel()
 	fixture.EachEntryPoint(t, func(t *testing.T, enter fixture.EntryPoint) {
 		db, commit := fixture.OpenLockedWallet(t, fixture.DBOptions{})
-		fixture.RequireNoError(t, enter(db, "e", func(tx *gorm.DB) error {
+		err := enter(db, "e", func(tx *gorm.DB) error {
 			store := fixture.GlobalHandle(db, tx)
 			probe := func() error {
 				return store.Clauses(clause.Locking{Strength: "UPDATE", Options: "NOWAIT"}).Take(&fixture.Wallet{}, 1).Error
@@ -70,9 +71,19 @@ func TestLockProbeThatIsRepeatedUntilItSucceedsCommits(t *testing.T) {
 				t.Error("the first probe succeeded, want an error")
 			}
 			commit()
-			fixture.AssertNoError(t, probe())
+			if err := probe(); err != nil {
+				return err
+			}
 			return fixture.AddToWallet(store, 1)
-		}))
+		})
+		// The caller's transaction is at REPEATABLE READ, and the call has taken its snapshot before the holder's commit.
+		if strings.HasSuffix(t.Name(), "/joined") && fixture.HasSnapshotIsolation(t, db) {
+			fixture.RequireDriverErrorCode(t, err, "1020")
+			fixture.AssertNoKey(t, db, "s", "e")
+			fixture.AssertBalance(t, db, 1, 100)
+			return
+		}
+		fixture.RequireNoError(t, err)
 		fixture.AssertBalance(t, db, 1, 101)
 	}, testdb.RowLocks)
 }
