@@ -21,6 +21,9 @@ type State struct {
 	// RetryHorizons has the sources for which the application has set one.
 	RetryHorizons map[string]time.Duration
 
+	// RequireInbox makes idempotency.CheckSchema check the database's inbox table too.
+	RequireInbox func()
+
 	// RecordFailure lists an event that has failed before any call could claim it.
 	RecordFailure func(ctx context.Context, source, id string, err error)
 }

@@ -74,9 +74,6 @@ func New(db *gorm.DB, keys store.Store, table store.Table, retention store.Reten
 	}
 }
 
-// Store returns the plugin's store, with what that has learned about the database and the application.
-func (t Triage) Store() store.Store { return t.keys }
-
 // Tables has the reason why a table cannot be read, or nil. Inbox wraps store.ErrNoInbox if that table does not exist.
 type Tables struct {
 	Failures error
