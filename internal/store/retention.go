@@ -36,6 +36,16 @@ func (p RetentionPolicy) OfNewKeys(source string, horizon time.Duration) time.Du
 	return max(retention, horizon+horizonMargin)
 }
 
+// OfSettledKeys returns how long the keys are kept that an operator stores. The source's provider is unknown then.
+func (p RetentionPolicy) OfSettledKeys(source string) time.Duration {
+	const shortest = LongestResendHorizon + horizonMargin
+	retention := p.OfNewKeys(source, 0)
+	if retention == UnknownRetention {
+		return shortest
+	}
+	return max(retention, shortest)
+}
+
 // Retentions maps each source to how long its keys are kept. The entry "", which is not a valid source, applies to
 // all other sources.
 type Retentions map[string]time.Duration

@@ -1,6 +1,8 @@
 package store
 
 import (
+	"bytes"
+	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"time"
@@ -34,6 +36,14 @@ type Row struct {
 	// Complete is false if completed_at is NULL: see ErrIncompleteKey. Other code may also have written such a row.
 	Complete bool
 }
+
+// SettledDigestName is the name of the digest of a key that was stored without a handler. Its sum is zero. It must never change.
+const SettledDigestName = "settled"
+
+var settledDigest = append([]byte(SettledDigestName+":"), make([]byte, sha256.Size)...)
+
+// IsSettled reports whether a row with this digest was stored without a handler.
+func IsSettled(digest []byte) bool { return bytes.Equal(digest, settledDigest) }
 
 // Record is a key's whole row. Nil fields are NULL columns.
 type Record struct {

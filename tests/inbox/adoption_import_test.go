@@ -2,7 +2,6 @@ package inbox_test
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 
 	"gorm.io/gorm"
@@ -20,7 +19,7 @@ func TestImportedIDsAreDuplicates(t *testing.T) {
 		a.processStripeEvent(endpoints["Handler"], "recent")
 		ids := []string{"old", "recent", "old", "older"}
 		for range 2 {
-			requireNoError(t, importIDs(t.Context(), a.db, "stripe", ids))
+			a.settle("stripe", ids...)
 		}
 		for _, endpoint := range endpoints {
 			for _, id := range ids {
@@ -30,7 +29,7 @@ func TestImportedIDsAreDuplicates(t *testing.T) {
 		a.requireOrders("processed")
 		a.requireEmpty()
 		requireEqual(t, "failures", a.count("idempotency_keys_failures"), 0)
-		a.requireLogged(`unknown digest "imported"`, 1)
+		a.requireLogged("unknown digest", 0)
 	})
 }
 
@@ -38,8 +37,8 @@ func TestImportedIDsMatchLongerKeys(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{})
-		requireNoError(t, importIDs(t.Context(), a.db, "github", []string{"old"}))
-		requireNoError(t, importIDs(t.Context(), a.db, "slack", []string{"old"}))
+		a.settle("github", "old")
+		a.settle("slack", "old")
 		github := a.Webhook(webhook.GitHub(secret), storeEvent)
 		slack := webhook.Handler(a.db, webhook.Slack(secret), storeEvent)
 		for _, id := range []string{"old", "new"} {
@@ -52,39 +51,20 @@ func TestImportedIDsMatchLongerKeys(t *testing.T) {
 	})
 }
 
-func TestImportedDigestCanBeRegistered(t *testing.T) {
+// The manual of 0.19.0 had a recipe that stored such keys.
+func TestKeysWithTheDigestImportedStayDuplicates(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
-		sources := map[string]idempotency.SourceConfig{"imported": {Digest: anyPayload}}
-		a := newApp(t, setup{plugin: idempotency.Config{Sources: sources}})
-		requireNoError(t, importIDs(t.Context(), a.db, jobs, []string{"old"}))
-		value, _, err := idempotency.DoValue(a.db, jobs, "old", []byte("body"), func(*gorm.DB) (int, error) { return 1, nil })
+		a := newApp(t, setup{})
+		imported := idempotency.Digest{Name: "imported", Sum: func([]byte) [32]byte { return [32]byte{} }}
+		doNothing := func(*gorm.DB, []idempotency.Event) error { return nil }
+		_, err := idempotency.DoBatch(a.db, "stripe", []idempotency.Event{{ID: "old"}}, doNothing, idempotency.WithDigest(imported))
 		requireNoError(t, err)
-		requireEqual(t, "value", value, 0)
-		a.requireLogged("unknown digest", 0)
-	})
-}
-
-func TestImportStopsAtAnInvalidID(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		for _, invalid := range []string{"", "line\n", "\xff", strings.Repeat("x", 1025)} {
-			requireError(t, importIDs(t.Context(), a.db, jobs, []string{"old", invalid}), idempotency.ErrInvalidKey)
+		for _, endpoint := range a.stripeEndpoints(func(tx *gorm.DB) error { return createOrder(tx, "processed") }) {
+			a.processStripeEvent(endpoint, "old")
 		}
-		requireEqual(t, "keys", a.count("idempotency_keys"), 0)
-	})
-}
-
-// Such an ID is valid, but its key would not match the event's.
-func TestImportStopsAtAPaddedID(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		a := newApp(t, setup{})
-		for _, padded := range []string{"old  ", " old"} {
-			requireError(t, importIDs(t.Context(), a.db, jobs, []string{padded}), idempotency.ErrInvalidKey)
-		}
-		requireEqual(t, "keys", a.count("idempotency_keys"), 0)
-		requireNoError(t, importIDs(t.Context(), a.db, jobs, []string{"tenant old"}))
+		a.requireOrders()
+		a.requireEmpty()
+		requireEqual(t, "Replayed", a.settle("stripe", "old")[0].Replayed, true)
 	})
 }

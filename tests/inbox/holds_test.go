@@ -59,7 +59,7 @@ func TestOnlyTheNextMessageReturnsEarly(t *testing.T) {
 	})
 }
 
-func TestDuplicateIsSettledBeforeALongHold(t *testing.T) {
+func TestDuplicateIsDeletedBeforeALongHold(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		a := newApp(t, setup{})

@@ -1,12 +1,17 @@
 package triage_test
 
 import (
+	"crypto/rand"
+	"fmt"
 	"runtime"
 	"slices"
 	"strconv"
 	"testing"
 	"time"
 
+	"gorm.io/gorm"
+
+	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
@@ -102,4 +107,42 @@ func (a *app) measureRetry(b *testing.B, letters int64) {
 		runtime.ReadMemStats(&memory)
 		peakHeap = max(peakHeap, memory.HeapAlloc)
 	}
+}
+
+// BenchmarkSettle settles new IDs, and those of dead letters. Run it with -benchtime 1x.
+func BenchmarkSettle(b *testing.B) {
+	for _, view := range testdb.All(b) {
+		for _, count := range []int{1, 10_000, 100_000} {
+			for _, deadLetters := range []int{0, count} {
+				name := fmt.Sprintf("%s/%d IDs/%d dead letters", testdb.Of(view).Name, count, deadLetters)
+				measureSettle(b, view, name+"/standalone", count, deadLetters, func(db *gorm.DB, settle func(*gorm.DB) error) error { return settle(db) })
+				measureSettle(b, view, name+"/joined", count, deadLetters, func(db *gorm.DB, settle func(*gorm.DB) error) error { return db.Transaction(settle) })
+			}
+		}
+	}
+}
+
+func measureSettle(b *testing.B, view testing.TB, name string, count, deadLetters int, within func(*gorm.DB, func(*gorm.DB) error) error) {
+	b.Helper()
+	b.Run(name, func(b *testing.B) {
+		b.ReportAllocs()
+		for range b.N {
+			b.StopTimer()
+			a := newApp(view, testdb.Of(view))
+			var ids []string
+			if deadLetters > 0 {
+				a.seedDeadLetters(deadLetters)
+				requireNoError(b, a.db.Exec("UPDATE idempotency_keys_inbox SET source = 's'").Error)
+				requireNoError(b, a.db.Table("idempotency_keys_inbox").Pluck("event_id", &ids).Error)
+			}
+			for len(ids) < count {
+				ids = append(ids, rand.Text())
+			}
+			b.StartTimer()
+			requireNoError(b, within(a.db, func(db *gorm.DB) error {
+				_, err := idempotency.Settle(a.ctx, db, "s", ids...)
+				return err
+			}))
+		}
+	})
 }

@@ -63,6 +63,9 @@ func (r Record) Exists() bool { return r.State() != "" }
 // IsCommitted reports whether the event has a key.
 func (r Record) IsCommitted() bool { return r.Row != nil }
 
+// IsSettled reports whether the event's key was stored without a handler. Its State is Processed.
+func (r Record) IsSettled() bool { return r.IsCommitted() && store.IsSettled(r.Row.Digest) }
+
 // IsIncomplete reports whether other code has committed the event's key before the event was processed.
 func (r Record) IsIncomplete() bool { return r.IsCommitted() && r.Row.CompletedAt == nil }
 
@@ -98,7 +101,7 @@ func (t Triage) Load(ctx context.Context, key store.Key) (Record, error) {
 		record.Failure = &failures[0]
 	}
 
-	record.Row, err = t.rowOf(ctx, key)
+	record.Row, err = t.RowOf(ctx, key)
 	if err != nil || record.Row != nil {
 		return record, err
 	}
@@ -106,7 +109,7 @@ func (t Triage) Load(ctx context.Context, key store.Key) (Record, error) {
 	if err != nil || record.Holder != nil {
 		return record, err
 	}
-	record.Row, err = t.rowOf(ctx, key) // A holder may have committed since the first read.
+	record.Row, err = t.RowOf(ctx, key) // A holder may have committed since the first read.
 	return record, err
 }
 
@@ -130,7 +133,8 @@ func (t Triage) messagesOf(ctx context.Context, key store.Key) ([]Event, error) 
 	return messages, t.addOrder(ctx, messages)
 }
 
-func (t Triage) rowOf(ctx context.Context, key store.Key) (row *store.Record, err error) {
+// RowOf returns the committed row of a key, or nil.
+func (t Triage) RowOf(ctx context.Context, key store.Key) (row *store.Record, err error) {
 	err = t.keys.RunInTx(ctx, t.pool.Conn, store.ReadOnly, func(tx gorm.ConnPool) error {
 		row, err = t.keys.Get(ctx, store.Executor{Conn: tx, Logger: t.pool.Logger}, key)
 		return err
