@@ -51,7 +51,7 @@ type SourceBacklog struct {
 	// Source is the source's name.
 	Source string
 
-	// Failures is the number of events that failed outside the inbox, and have not been processed or discarded since.
+	// Failures is the number of events that failed outside the inbox, and have not been processed, settled or discarded since.
 	Failures int64
 
 	// Pending is the number of messages that are running, due, or waiting for a retry.

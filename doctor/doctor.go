@@ -8,8 +8,8 @@
 //
 // The manual explains [each finding]. Which checks run depends on the database:
 //
-//   - All databases: schema, overdue-keys, missing-index, failures-index and failures-table. After a schema finding, the
-//     other checks of the keys do not run. A failures table that is known to be missing is not a finding.
+//   - All databases: schema, overdue-keys, missing-index, old-failures, failures-index and failures-table. After a schema
+//     finding, the other checks of the keys do not run. A failures table that is known to be missing is not a finding.
 //   - With an inbox table: dead-letters, failing-messages, uncounted-messages, stalled-inbox, inbox-schema and inbox-index.
 //     If that table cannot be read, the finding is inbox-table.
 //   - PostgreSQL: api-access, deleted-early, long-holder, privileges and, if no index is missing, incomplete-claims.
@@ -45,7 +45,7 @@ const (
 	// Critical means that deliveries fail, or that events are reprocessed. Investigate immediately.
 	Critical Severity = "critical"
 
-	// Warning means that events are at risk, or are stored in the inbox and not being processed. Investigate within a day.
+	// Warning means that events are at risk, or are not being processed. Investigate within a day.
 	Warning Severity = "warning"
 )
 
@@ -87,7 +87,8 @@ type Report struct {
 	Bytes int64 `json:"bytes"`
 
 	// Backlog counts the events that have not been processed. Dead letters, a stalled inbox and a message that is still
-	// failing after an hour are also findings. Failures are not, because a provider's retries usually resolve them.
+	// failing after an hour are also findings. So is a failure that is over a day old, unless it is from the HTTP or gRPC
+	// middleware, whose clients may never retry.
 	Backlog Backlog `json:"backlog"`
 
 	// OldestKeys has the sources in idempotency.Config.Sources that have a RetryHorizon, sorted by name. It is never nil.

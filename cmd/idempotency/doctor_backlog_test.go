@@ -12,13 +12,13 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
 
-func TestDoctorReportsFailuresWithoutFailing(t *testing.T) {
+func TestDoctorFailsOnlyForOldFailures(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
 		d := backlogtest.WithoutInbox(t)
-		d.AddFailures("stripe", 30, 50*time.Hour+time.Minute)
+		d.AddFailures("stripe", 30, 23*time.Hour+time.Minute)
 		runSteps(t, d.DSN, []step{
-			{"", "doctor", 0, "Findings: 0\n\nUNPROCESSED EVENTS\n\"stripe\": 30 unresolved failures (oldest 2d 2h)\n|idempotency list --failed"},
+			{"", "doctor", 0, "Findings: 0\n\nUNPROCESSED EVENTS\n\"stripe\": 30 unresolved failures (oldest 23h 1m)\n|idempotency list --failed"},
 			{"", "doctor --json", 0, `"healthy": true|"findings": []|"unresolved_failures": 30|"dead_letters": 0|"state": "absent"`},
 		})
 		var out bytes.Buffer
@@ -26,6 +26,9 @@ func TestDoctorReportsFailuresWithoutFailing(t *testing.T) {
 		if strings.Contains(out.String(), "inbox") {
 			t.Errorf("got %q, want no mention of the inbox", &out)
 		}
+
+		d.AddFailures("paddle", 1, 25*time.Hour)
+		runSteps(t, d.DSN, []step{{"", "doctor", exitFindings, `WARNING  old-failures|"paddle"|settle`}})
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
+	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -22,8 +23,8 @@ import (
 
 // The sources of webhook.IdempotencyKey and of the gRPC interceptor.
 const (
-	httpSource = "http"
-	grpcSource = "grpc"
+	httpSource = triage.HTTPSource
+	grpcSource = triage.GRPCSource
 )
 
 // apiNamespace matches everything before the client's key in an ID of httpSource or grpcSource.

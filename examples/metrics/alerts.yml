@@ -106,8 +106,8 @@ groups:
           description: The provider retries for longer than that, so a late retry is processed again. Find what deletes the keys.
           runbook_url: https://github.com/gorm-idempotency/idempotency/blob/main/docs/operations.md#deleted-early
 
-  # idempotency_findings comes from ObserveTable, and idempotency_finding from the recipe. The findings dead-letters,
-  # failing-messages, stalled-inbox, inbox-table and failures-table have their own rules.
+  # idempotency_findings comes from ObserveTable, and idempotency_finding from the recipe. The findings old-failures,
+  # dead-letters, failing-messages, stalled-inbox, inbox-table and failures-table have their own rules.
   - name: idempotency-findings
     rules:
       - alert: IdempotencyCritical
@@ -129,8 +129,8 @@ groups:
       - alert: IdempotencyWarning
         expr: >-
           max(
-            idempotency_findings{check!~"schema|inbox-schema|privileges|api-access|deleted-early|outside-group|dead-letters|failing-messages|stalled-inbox|inbox-table|failures-table"} > 0
-            or idempotency_finding{severity="warning", check!~"dead-letters|failing-messages|stalled-inbox|inbox-table|failures-table"} > 0
+            idempotency_findings{check!~"schema|inbox-schema|privileges|api-access|deleted-early|outside-group|old-failures|dead-letters|failing-messages|stalled-inbox|inbox-table|failures-table"} > 0
+            or idempotency_finding{severity="warning", check!~"old-failures|dead-letters|failing-messages|stalled-inbox|inbox-table|failures-table"} > 0
           )
           without (severity, instance, exported_instance, service_instance_id, pod, kubernetes_pod_name, k8s_pod_name, k8s_pod_uid, node, k8s_node_name,
             host_name, cloud_availability_zone, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, k8s_replicaset_name, pod_template_hash,

@@ -84,6 +84,10 @@ var incidents = map[string]incident{
 		},
 		want: []alert{{name: "IdempotencyUnresolvedFailures", source: "stripe"}},
 	},
+	"a failure is a finding of doctor too": {
+		prepare: withInbox(func(d backlogtest.Database) { d.AddFailures("stripe", 1, 2*day) }),
+		want:    []alert{{name: "IdempotencyUnresolvedFailures", source: "stripe"}},
+	},
 	"no table of keys": {
 		prepare: withInbox(func(d backlogtest.Database) { d.Exec("DROP TABLE idempotency_keys") }),
 		want: []alert{

@@ -66,6 +66,7 @@ func (t Triage) Inspect(ctx context.Context) (*Report, error) {
 	}
 	checkUnreadableFailures(report)
 	t.checkUnreadableInbox(ctx, report)
+	checkOldFailures(health, backlog.Sources)
 	checkDeadLetters(health, backlog.Sources)
 	checkFailingMessages(health, backlog)
 	checkUncountedMessages(health, backlog)
@@ -109,6 +110,34 @@ func (t Triage) inboxIsApplications(ctx context.Context) bool {
 	return t.keys.Catalog().IsForeign(store.ReadCatalog(ctx, t.pool.Conn), t.Table.Inbox(), store.InboxIdentity)
 }
 
+// These are the sources of the middleware for APIs, whose clients may never retry a failed request.
+const (
+	HTTPSource = "http"
+	GRPCSource = "grpc"
+)
+
+// oldFailureAge leaves time for a sender's own retries.
+const oldFailureAge = 24 * time.Hour
+
+func checkOldFailures(health *store.HealthReport, sources []SourceBacklog) {
+	affected := slices.DeleteFunc(slices.Clone(sources), func(source SourceBacklog) bool {
+		isAPI := source.Source == HTTPSource || source.Source == GRPCSource
+		return isAPI || source.OldestFailure <= oldFailureAge
+	})
+	if len(affected) == 0 {
+		return
+	}
+	worst := slices.MaxFunc(affected, func(a, b SourceBacklog) int { return cmp.Compare(a.OldestFailure, b.OldestFailure) })
+	health.Add(store.Finding{
+		Check:    "old-failures",
+		Severity: store.Warning,
+		Message: fmt.Sprintf("An event of source %q first failed %s ago, and has not been processed. Its sender may have stopped retrying. "+
+			"Sources with a failure that is over a day old: %d.", worst.Source, FormatAge(worst.OldestFailure), len(affected)),
+		Remedy: `Read the errors with "idempotency list --failed", fix the cause, and have the sender resend the events. ` +
+			`If you resolve an event by hand instead, first run "idempotency settle". See ` + Runbook + "#retrying-a-failed-event",
+	})
+}
+
 func checkDeadLetters(health *store.HealthReport, sources []SourceBacklog) {
 	var total int64
 	var oldest time.Duration
@@ -126,7 +155,7 @@ func checkDeadLetters(health *store.HealthReport, sources []SourceBacklog) {
 		Message: fmt.Sprintf("Dead letters in the inbox: %s. Source %q has the most, and the oldest failed %s ago. "+
 			"These events were accepted, and will not be processed until you retry them.",
 			formatTotal(total, sources), worst.Source, FormatAge(oldest)),
-		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Run "idempotency discard" ` +
+		Remedy: `Read the errors with "idempotency list --dead", and fix the cause. Run "idempotency settle" ` +
 			`for events that must not be processed, and then "idempotency retry --all". See ` + Runbook + "#dead-letters",
 	})
 }

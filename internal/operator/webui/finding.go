@@ -27,6 +27,7 @@ var summaries = map[string]string{
 	"multi-primary":      "Calls inside an existing transaction are rejected in multi-primary mode.",
 	"no-transactions":    "Some tables cannot roll back a handler's writes.",
 	"not-durable":        "A crash of the server can lose acknowledged events.",
+	"old-failures":       "An event that first failed over a day ago is still unprocessed.",
 	"outside-group":      "The server accepts writes outside its replication group.",
 	"overdue-keys":       "Expired keys are not being deleted.",
 	"privileges":         "The database role may not execute a built-in function.",
@@ -41,6 +42,7 @@ var summaries = map[string]string{
 var findingViews = map[string]*view{
 	"dead-letters":       deadView,
 	"failing-messages":   pendingView,
+	"old-failures":       failuresView,
 	"stalled-inbox":      pendingView,
 	"uncounted-messages": pendingView,
 }
