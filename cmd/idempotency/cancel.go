@@ -20,9 +20,10 @@ dead letters, with the reason "` + store.CancelReason + `". Nothing is deleted:
 "idempotency retry" releases them, and "idempotency discard" deletes them. Until
 then, they hold back the later messages with the same ordering key.
 
-A redelivery revives a cancelled message, and so does adding it again. Repeat
-the command once you have stopped whatever sends the messages. "show" still
-prints the error that a message had before it was cancelled.
+A redelivery revives a cancelled message, and so does adding it again, unless
+you use "idempotency settle". Repeat the command once you have stopped whatever
+sends the messages. "show" still prints the error that a message had before it
+was cancelled.
 
 Running messages are listed and left alone. If such an attempt fails, it is
 retried: run the command again to prevent that. --force cancels them too, for

@@ -25,6 +25,8 @@ type description struct {
 	// ClaimedAt is null unless the event is processed.
 	ClaimedAt   *time.Time `json:"claimed_at"`
 	CompletedAt *time.Time `json:"completed_at"`
+	// SettledAt is null unless the key was stored without a handler. Digest is null then.
+	SettledAt *time.Time `json:"settled_at"`
 	// SweptAfter is null for a key without a stored expiry time, unless --retention is set.
 	SweptAfter *time.Time `json:"swept_after"`
 	Digest     *digest    `json:"digest"`
@@ -174,6 +176,10 @@ func (a *application) describe(event triage.Record) *description {
 		if d.SweptAfter == nil || expiry.After(*d.SweptAfter) {
 			d.SweptAfter = utc(expiry)
 		}
+	}
+	if event.IsSettled() {
+		d.SettledAt = d.ClaimedAt
+		return d
 	}
 	d.Digest = describeDigest(key.Digest)
 	d.Response = describeResponse(key)

@@ -14,11 +14,11 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-const discardHelp = `Delete dead letters and dismiss failures that need no processing, for example
-because you have settled their events by hand. A dead letter's payload is
-deleted permanently, and the messages that it has held back continue.
+const discardHelp = `Delete dead letters and dismiss failures. A dead letter's payload is deleted
+permanently, and the messages that it has held back continue.
 
-No idempotency key is stored, so a later delivery of the event is processed.
+No idempotency key is stored, so a later delivery still runs the handler. For an
+event that you resolve by hand, use "idempotency settle" instead.
 Pending messages are never deleted: to stop them, use "idempotency cancel".
 
 The exit code is 1 if nothing matches.
@@ -32,7 +32,7 @@ func newDiscard(stdout io.Writer) *cobra.Command {
 	d := &discardCommand{selector: selector{clock: lastFailure, columns: terminalWidth(stdout)}}
 	command := &cobra.Command{
 		Use:        "discard [[SOURCE] ID]",
-		SuggestFor: []string{"dismiss", "purge", "resolve"},
+		SuggestFor: []string{"dismiss", "purge"},
 		Short:      "Delete dead letters, and dismiss failures",
 		Long:       discardHelp,
 		Example: `  idempotency discard stripe evt_1Nv0FGQ9RKHgCVdK
@@ -79,6 +79,9 @@ func (d *discardCommand) apply(command *cobra.Command, t target, matches triage.
 	if matches.Ordered > 0 {
 		printNotes(command, "Discarding a dead letter lets the later messages with its ordering key run. To prevent that, cancel them first.")
 		d.suggestCancel(command, t)
+	}
+	if asksNothing := d.dryRun || d.yes; asksNothing {
+		printNotes(command, laterDeliveryWarning)
 	}
 	if d.dryRun {
 		d.printResultf(command, "This would discard %s. Nothing was changed.", describeCounts(matches.Counts))
@@ -131,8 +134,11 @@ func discardConsequence(counts triage.Counts) string {
 	if counts.Failures > 0 {
 		sentences = append(sentences, fmt.Sprintf("This dismisses %s, which will no longer be reported.", quantity(counts.Failures, "failure")))
 	}
-	return strings.Join(sentences, " ")
+	return strings.Join(append(sentences, laterDeliveryWarning), " ")
 }
+
+const laterDeliveryWarning = `Discarding stores no key, so a later delivery of an unprocessed event still runs the handler. ` +
+	`To prevent that, use "idempotency settle".`
 
 // unreadableTableNotes returns a note for each table that may have matches, but cannot be read.
 func (d *discardCommand) unreadableTableNotes(ctx context.Context) []string {

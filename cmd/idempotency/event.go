@@ -13,6 +13,9 @@ import (
 func describeOutcome(e triage.Record) string {
 	switch e.State() {
 	case triage.Processed:
+		if e.IsSettled() {
+			return "was settled at " + formatTime(e.Row.ClaimedAt.UTC())
+		}
 		return "was claimed at " + formatTime(e.Row.ClaimedAt.UTC())
 	case triage.InFlight:
 		return "is in flight: its key is held by " + e.Holder.Description

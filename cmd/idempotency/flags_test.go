@@ -132,6 +132,9 @@ func TestEveryCommandRejectsAnEmptyArgument(t *testing.T) {
 func TestNoCommandIgnoresAnExtraArgument(t *testing.T) {
 	t.Parallel()
 	for _, command := range visibleCommands(newSilentRoot())[1:] {
+		if takesManyIDs := command.Name() == "settle"; takesManyIDs {
+			continue
+		}
 		if args := words("shop", "a", "shop", "b"); command.ValidateArgs(args) == nil {
 			t.Errorf("%s accepts the arguments %q", command.CommandPath(), args)
 		}

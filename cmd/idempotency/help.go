@@ -132,6 +132,7 @@ that does not apply is null, as is one from a table that cannot be read.
 show and forget print an object for each event:
   source, event_id, claimed_at, completed_at, digest
   state            processed, in_flight, failed, pending or dead_letter
+  settled_at       when it was settled; its state is then processed
   swept_after      the expiry time
   answer           the stored response: status, header, bytes, json, raw
   holder           the connection that holds an in-flight key
@@ -165,6 +166,11 @@ the exit code is not 0:
   spread_seconds       retry: the time until the last message is due
   remaining            cancel: the matches that are still pending
   running              cancel: source and event_id of up to 100 running matches
+
+settle prints an array of objects with source, event_id and:
+  settled     whether this command has stored the event's key
+  claimed_at  when the key was stored, by this command or earlier
+  error       why the event has no key
 
 sweep prints deleted, batches, seconds, caught_up, busy, interrupted and failed.
 With --dry-run, overdue counts the keys that it would delete, and held_back the

@@ -29,7 +29,7 @@ func (l *listCommand) listFailures(command *cobra.Command, filter store.Filter) 
 	if kinds == 0 {
 		return tables.Failures
 	}
-	emptyNote := "No failed events match. A failure is no longer listed once its event is processed or discarded."
+	emptyNote := "No failed events match. A failure is no longer listed once its event is processed, settled or discarded."
 	if tables.Failures != nil {
 		emptyNote = noDeadLettersNote
 	}

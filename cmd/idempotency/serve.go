@@ -73,7 +73,7 @@ func newServe() *cobra.Command {
 	s.addRetentionAndSourceFlags(command)
 	flags := command.Flags()
 	flags.StringVar(&s.listen, "listen", "127.0.0.1:0", "`ADDRESS`, or port of 127.0.0.1, to listen on")
-	flags.BoolVar(&s.allowActions, "allow-actions", false, "allow retrying, cancelling and discarding events")
+	flags.BoolVar(&s.allowActions, "allow-actions", false, "allow the actions retry, cancel, settle and discard")
 	flags.BoolVar(&s.showPayloads, "show-payloads", false, "show the payloads of inbox messages")
 	return command
 }
@@ -148,7 +148,7 @@ func (s *serveCommand) exposureWarning(address net.Addr) string {
 		abilities = "read event IDs, stored responses and payloads"
 	}
 	if s.allowActions {
-		abilities += ", and retry, cancel or discard events"
+		abilities += ", and retry, cancel, settle or discard events"
 	}
 	return fmt.Sprintf("warning: the web UI listens beyond the loopback interface, and has no authentication. "+
 		"Anyone who can reach %s can %s.", address, abilities)

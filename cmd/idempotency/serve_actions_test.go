@@ -134,7 +134,7 @@ func TestServeBeyondLoopbackWarnsAndHidesErrors(t *testing.T) {
 		}
 
 		full := &serveCommand{allowActions: true, showPayloads: true}
-		if got := full.exposureWarning(address); !isLocal && !strings.Contains(got, "payloads, and retry, cancel or discard") {
+		if got := full.exposureWarning(address); !isLocal && !strings.Contains(got, "payloads, and retry, cancel, settle or discard") {
 			t.Errorf("%s: got the warning %q, want one about payloads and actions", ip, got)
 		}
 		if !full.uiConfig(address).Errors.Enabled {

@@ -92,6 +92,9 @@ func stateLine(event triage.Record) string {
 		if event.IsIncomplete() {
 			return "incomplete: writes may be missing; see docs/reference/transactions.md#incomplete-keys"
 		}
+		if event.IsSettled() {
+			return "settled at " + timeLine(event.Row.ClaimedAt) + ", without running a handler"
+		}
 		return "processed"
 	case triage.InFlight:
 		return "in flight: its key is held by " + sanitize.Line(event.Holder.Description)
@@ -207,9 +210,11 @@ func keyFields(key *store.Record, d *description) []field {
 	var claimed, expires, sum, response string
 	if key != nil {
 		claimed = timeLine(key.ClaimedAt)
+		response = responseLine(key)
+	}
+	if d.Digest != nil {
 		scheme := strings.TrimPrefix(d.Digest.Scheme+":", idempotency.SHA256().Name+":")
 		sum = printable([]byte(scheme)) + d.Digest.Sum
-		response = responseLine(key)
 	}
 	if d.SweptAfter != nil {
 		expires = d.SweptAfter.Format(time.RFC3339)
@@ -302,7 +307,8 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 	case event.IsCommitted():
 		suggest("A retry cannot change a processed event. If the other delivery is not needed, discard it", "discard")
 	default:
-		suggest("If the event is not needed, or was settled by hand, discard it", "discard")
+		suggest("If you resolve the event by hand, first settle it, so that no later delivery is processed", "settle")
+		suggest("If a later delivery may still be processed, discard it instead", "discard")
 	}
 	printSuggestions(command, suggestions)
 }

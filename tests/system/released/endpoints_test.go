@@ -22,7 +22,7 @@ func TestStoredEventsOfAnyEndpoint(t *testing.T) {
 			current.requireStripe("store", "new", id, "200")
 		}
 		current.run("inbox", "stripe", "run", "new")
-		current.requireSettled(2)
+		current.requireProcessedOnce(2)
 	}, "inbox")
 }
 
@@ -49,7 +49,22 @@ func requireMarksKept(t *testing.T, first, second process) {
 	second.run("inbox", "stripe", "run", "billing")
 	first.requireStripe("handle", "billing", "evt_2", "200")
 	second.requireStripe("handle", "analytics", "evt_2", "500")
-	second.requireSettled(2)
+	second.requireProcessedOnce(2)
+}
+
+func TestLastReleaseReplaysSettledEvents(t *testing.T) {
+	withLastRelease(t, func(t *testing.T, release, current process) {
+		current.cli("migrate", "up", "--inbox")
+		release.requireStripe("store", "billing", "evt_1", "200")
+		current.cli("settle", "--yes", "stripe", "evt_1")
+
+		release.requireStripe("handle", "billing", "evt_1", "200")
+		release.requireStripe("handle", "analytics", "evt_1", "200")
+		release.requireStripe("store", "billing", "evt_1", "200")
+		release.run("inbox", "stripe", "run", "billing")
+		release.cli("show", "stripe", "evt_1")
+		release.requireProcessedOnce(0)
+	})
 }
 
 func TestStoredRefusedWebhooks(t *testing.T) { eachFormat(t, requireRefusalsKept, "refusals") }
@@ -81,8 +96,8 @@ func (p process) requireStripe(action, secret, id, status string) {
 	requireSame(p.t, status, strings.TrimSpace(p.run("inbox", "stripe", action, secret, id)))
 }
 
-// requireSettled checks that each event was processed once, and that the inbox is empty.
-func (p process) requireSettled(events int) {
+// requireProcessedOnce checks that each event was processed once, and that the inbox is empty.
+func (p process) requireProcessedOnce(events int) {
 	p.t.Helper()
 	requireEachOnce(p.t, p.db, events)
 	if left := p.db.count(p.t, inboxTable); left != 0 {

@@ -1,0 +1,120 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
+)
+
+func TestSettleEndsAFailureAndADeadLetter(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.deliver("shop", "bug", "dead", "other")
+		i.addFailure("shop", "failed", "timeout")
+		body := filepath.Join(t.TempDir(), "body")
+		i.check(os.WriteFile(body, []byte("anything"), 0o600))
+		i.run(
+			lookupCase{args: words("show", "failed"), status: exitFailed, want: words("idempotency settle shop failed")},
+			lookupCase{
+				args: words("settle", "shop", "dead", "failed"), status: exitFailed,
+				want: words("This settles 2 events", "For 91d", "deletes 1 payload", "nothing was changed"), unwanted: words("typo"),
+			},
+			lookupCase{args: words("settle", "shop", "dead", "failed", "dead", "-y"), want: words(`Settled 2 events of source "shop".`)},
+			lookupCase{args: words("list", "--failed"), want: words("other"), unwanted: words("timeout")},
+			lookupCase{args: words("show", "dead"), want: words("settled at 20", "without running a handler")},
+			lookupCase{args: words("show", "dead", "--json"), want: words(`"settled_at": "20`, `"digest": null`)},
+			lookupCase{args: words("show", "dead", "--body", body), want: words("every payload is a duplicate")},
+			lookupCase{args: words("settle", "shop", "dead"), status: exitFailed, want: words("was already settled at", "nothing was changed")},
+		)
+		i.add("shop", "another payload", "dead", "failed")
+		i.fixAndAssertEffects()
+
+		i.run(lookupCase{args: words("forget", "shop", "dead", "-y")})
+		i.add("shop", "another payload", "dead")
+		i.fixAndAssertEffects("dead")
+	})
+}
+
+func TestSettleWarnsOfATypoBeforeItAsks(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.addFailure("github", "guid 4711", "timeout")
+		out, err := i.runAndReply("settle github guid", func() string { return "n" })
+		beforeQuestion, _, asked := strings.Cut(strings.Join(strings.Fields(out), " "), "Continue?")
+		if err == nil || !asked || !strings.Contains(beforeQuestion, `may be a typo. Did you mean event "guid 4711"`) {
+			t.Errorf("got error %v, want a warning and a declined question\n%s", err, out)
+		}
+		i.run(
+			lookupCase{args: words("settle", "github", "guid 4711", "line\r", "-y"), status: exitFailed, want: words(`"line\r"`, "control character")},
+			lookupCase{args: words("settle", "github", "guid 4711", "(no valid ID)", "-y"), status: exitFailed, want: words("discard")},
+			lookupCase{args: words("settle", "github"), status: exitFailed, want: words("at least one ID")},
+		)
+		if keys := i.count("idempotency_keys"); keys != 0 {
+			t.Errorf("got %d keys, want none", keys)
+		}
+	})
+}
+
+func TestSettleSaysWhoWasFirst(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.deliver("shop", "later", "running")
+		i.add("shop", "payload", "late")
+		out, err := i.runAndReply("settle shop late", func() string {
+			i.fixAndAssertEffects("late")
+			return "y"
+		})
+		if err == nil || !strings.Contains(out, "was already processed at") || strings.Contains(out, "Settled") {
+			t.Errorf("got error %v, want the delivery to win\n%s", err, out)
+		}
+
+		i.exec("UPDATE idempotency_keys_inbox SET running = TRUE")
+		var results []settleResult
+		captureStreams(t, i.dsn, "settle", "shop", "late", "new", "-y", "--json").decode(t, &results)
+		if len(results) != 2 || results[0].Settled || results[0].ClaimedAt == nil || !results[1].Settled {
+			t.Errorf("got %+v, want only the second event to be settled", results)
+		}
+		i.run(lookupCase{
+			args: words("settle", "shop", "running", "newer", "-y"), status: exitFailed,
+			want: words(`Not settled: event "running"`, "Settled 1 event", "cancel --force"),
+		})
+		i.assertState(incidentState{pending: 1})
+	})
+}
+
+func TestSettleTakesALongerRetention(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		dsn := testdb.Of(t).DSN(t)
+		runLookups(t, dsn, []lookupCase{
+			{args: words("settle", "shop", "a", "--retention", "1d"), status: exitFailed, want: words("For 91d"), unwanted: words("inbox")},
+			{args: words("settle", "shop", "a", "--retention", "200d", "-y"), unwanted: words("inbox")},
+		})
+		var shown description
+		captureStreams(t, dsn, "show", "shop", "a", "--json").decode(t, &shown)
+		if got := shown.SweptAfter.Sub(*shown.SettledAt).Round(time.Minute); got != 200*day {
+			t.Errorf("got a retention of %v, want 200 days", got)
+		}
+	})
+}
+
+func TestDiscardPointsToSettle(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.addFailure("shop", "failed", "timeout")
+		want := words("still runs the handler", "idempotency settle")
+		i.run(
+			lookupCase{args: words("discard", "failed"), status: exitFailed, want: want},
+			lookupCase{args: words("discard", "failed", "--dry-run"), want: want},
+			lookupCase{args: words("discard", "failed", "-y"), want: want},
+		)
+	})
+}
