@@ -151,7 +151,7 @@ func TestMalformedFilterIsRejected(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		h := newTypicalIncident(t).ui(allEnabled)
 		for _, query := range []string{
-			"since=yesterday", "until=0001-01-01T00:00", "until=2026-01-01T00:00:00.0005Z", "since=2026-02-01&until=2026-01-01", "group=", "group=xyz",
+			"since=yesterday", "until=0001-01-01T00:00", "until=2026-01-01T00:00:00.0005Z", "since=2026-02-01&until=2026-01-01", "group=xyz",
 			"error=%00", "error=%FF", "error=100%", "error=a;b", "error=&error=a", "error=" + strings.Repeat("a", 5000),
 		} {
 			wantStatus(t, h, "/?dead&"+query, http.StatusBadRequest, "Cannot load events")
@@ -159,7 +159,7 @@ func TestMalformedFilterIsRejected(t *testing.T) {
 		}
 		for _, query := range []string{
 			"confirm=discard", "confirm=&dead", "confirm=discard&pending", "confirm=retry&failed", "confirm=discard&dead&pending",
-			"confirm=discard&dead&sorce=github", "confirm=discard&dead&source=%00", "confirm=discard&dead&source=&source=github",
+			"confirm=discard&dead&group=", "confirm=discard&dead&sorce=github", "confirm=discard&dead&source=%00", "confirm=discard&dead&source=&source=github",
 			"confirm=discard&dead&event=sh-1", "confirm=discard&dead&source=shopify&event=", "confirm=retry&pending&since=soon",
 			"confirm=discard&dead&source=shopify&event=sh-1&message=", "confirm=discard&dead&source=shopify&event=sh-1&message=" + strings.Repeat("0", 64),
 		} {

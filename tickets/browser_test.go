@@ -8,6 +8,7 @@ import (
 	"html"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httputil"
 	"net/url"
 	"os"
 	"os/exec"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/inbox"
+	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testsql"
 	"github.com/gorm-idempotency/idempotency/tickets"
 )
@@ -120,7 +122,7 @@ func TestRecoveryInABrowser(t *testing.T) {
 
 const cancellation = `
 	for (const [source, action] of [['github', 'Retry'], ['shopify', 'Discard']]) {
-		await click('nav a', 'Pending');
+		await step(() => frame.src = '/admin/events?pending');
 		find('label', 'Source').control.value = source;
 		await click('header button', 'Filter');
 		await click('a.button', 'Cancel all');
@@ -155,12 +157,51 @@ func TestCancellationInABrowser(t *testing.T) {
 			"[1 cancelled message][1 cancelled message][Retry 1 cancelled message?][Retried 1 message]" +
 			"[3 pending messages][2 pending messages][Cancel 2 pending messages?][Cancelled 2 messages]" +
 			"[2 cancelled messages][2 cancelled messages][Discard 2 cancelled messages?][Discarded 2 messages]" +
-			"[6 dead letters][1 cancelled message][earlier]"
+			"[4 dead letters][1 cancelled message][earlier]"
 		if !strings.Contains(dom, want) {
 			t.Errorf("at %d pixels: got a DOM without %s:\n%s", width, want, dom)
 		}
 		i.wantDead("earlier", "gh-1 77", "gh-2 77", "sh-1", "sh-2", "sh-3")
 	}
+}
+
+const nightShift = `
+	await click('nav a', 'Dead letters');
+	await click('td.reason a', 'no customer');
+	find('label', 'Event ID').control.value = 'sh-';
+	await click('header button', 'Filter');
+	await click('td.id a', 'sh-2');
+	await click('a.button', 'Settle');
+	await click('main button', 'Settle');
+	await click('nav a', 'Pending');
+	await click('a.button', 'Cancel all');
+	await click('main button', 'Cancel');
+	await click('main a', 'View the cancelled');
+	find('label', 'Cancelled since').control.value = '2026-01-02T03:04';
+	await click('header button', 'Filter');
+`
+
+// The form keeps a group, and accepts a whole minute in place of a time with milliseconds.
+func TestSettlingAndFilteringInABrowser(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newTypicalIncident(t)
+		application := httptest.NewServer(i.ui(allEnabled))
+		defer application.Close()
+		proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: application.Listener.Addr().String()})
+		mux := http.NewServeMux()
+		mux.Handle("/admin/events", http.StripPrefix("/admin", proxy))
+		mux.HandleFunc("/{$}", func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintf(w, operator, 360, nightShift) })
+		server := httptest.NewServer(mux)
+		defer server.Close()
+
+		const want = "[Unprocessed events][5 dead letters][2 dead letters][2 dead letters][sh-2][Settle this event?][Settled the event]" +
+			"[1 pending message][Cancel 1 pending message?][Cancelled 1 message][1 cancelled message][1 cancelled message]"
+		if dom := browse(t, server.URL); !strings.Contains(dom, want) {
+			t.Errorf("got a DOM without %s:\n%s", want, dom)
+		}
+		i.wantIDs("idempotency_keys", "sh-2")
+	})
 }
 
 const longNames = `

@@ -56,16 +56,6 @@ func TestEmptyResultLinksBack(t *testing.T) {
 	})
 }
 
-func TestFormKeepsNoHiddenGroup(t *testing.T) {
-	t.Parallel()
-	testdb.Each(t, func(t *testing.T) {
-		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
-		form := b.open("?dead").click("no customer").lists("sh-2", "sh-3").form()
-		form.Set("source", "github")
-		b.open("?"+form.Encode()).lists("gh-1 77", "gh-2 77")
-	})
-}
-
 func TestSearchCountsAllMessages(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
@@ -79,5 +69,69 @@ func TestSearchCountsAllMessages(t *testing.T) {
 			_, err := i.inbox.Cancel(t.Context(), inbox.Filter{Source: "shopify"})
 			i.check(err)
 		}
+	})
+}
+
+func TestFilterKeepsTheGroupAndShowsIt(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
+		form := b.open("?dead").click("no customer").lists("sh-2", "sh-3").filterForm()
+		form.Set("id", "sh-")
+		b.open("?"+form.Encode()).lists("sh-2", "sh-3").click("Discard all matching").shows("Discard 2 dead letters?")
+
+		form.Set("source", "github")
+		b.open("?" + form.Encode()).shows("No dead letters match this search in the selected group")
+		form.Set("id", "")
+		form.Set("group", "")
+		b.open("?"+form.Encode()).lists("gh-1 77", "gh-2 77")
+	})
+}
+
+func TestSearchSaysThatItHasTrimmedTheID(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.kill("shopify", "bug", "tw", "tw ")
+		b := newTab(t, i.ui(allEnabled))
+		const note = "with its white space"
+		b.search("tw ").lacks(note).click("Discard").confirm()
+		i.wantDead("tw")
+		b.search("tw ").shows(`No event has the ID "tw ", `+note, "may be another event")
+		b.search("tw").lacks(note)
+	})
+}
+
+func TestTabsKeepTheChosenSource(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
+		b.open("?pending&source=github").switchTo("Dead letters").lists("gh-1 77", "gh-2 77")
+		b.switchTo("All events").lists("gh-1 77", "gh-2 77").switchTo("Failures").lists()
+
+		// The source in an event's address is not a choice.
+		b.search("sh-1").open("?source=shopify&event=sh-1").switchTo("Failures").lists("evt_1", "evt_2", "evt_3")
+	})
+}
+
+func TestListOfAStalledSourceSaysSo(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.queue("github", "forgotten")
+		i.queue("shopify", "new")
+		i.backdate("run_at", "forgotten")
+		b := newTab(t, i.ui(allEnabled))
+		b.open("?pending&source=github").shows("stalled", "No worker has started 1 message")
+		b.open("?pending&source=shopify").lacks("stalled", "No worker")
+	})
+}
+
+func TestOverviewCountsCancelledMessagesApart(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newTypicalIncident(t)
+		i.cancel("shopify", "a", "b")
+		newTab(t, i.ui(onlyActions)).open("?").click("2\u00a0cancelled").lists("a", "b")
 	})
 }

@@ -54,7 +54,7 @@ func TestCancelAnEventAGroupAndAPeriod(t *testing.T) {
 		submit(t, h, confirm(t, h, link(t, h, "/?id=single", "<main>", "Cancel"), "Cancel 1 pending message?"), "Cancelled 1 message<", "by an operator")
 		submit(t, h, confirm(t, h, link(t, h, "/?pending", "gateway timeout", "Cancel"), "Cancel 1 pending message?"), "Cancelled 1 message<")
 		i.wantDead("failing", "single")
-		form := confirm(t, h, link(t, h, recent, "<main>", "Cancel all matching"), "Cancel 2 pending messages?")
+		form := confirm(t, h, link(t, h, recent, "<main>", "Cancel all matching"), "Cancel 1 pending message?")
 		submit(t, h, form, "Cancelled 1 message<", "Still pending: 1 message")
 		i.wantDead("failing", "recent", "single")
 		checkPages(t, h, []pageCheck{{target: "/?confirm=retry&dead", want: []string{"This omits", ">3 cancelled messages<"}}})

@@ -3,9 +3,11 @@ package tickets_test
 import (
 	"context"
 	"errors"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/gorm-idempotency/idempotency/internal/testrig/testdb"
 )
@@ -154,7 +156,7 @@ func TestCancellingRunningMessagesSaysSo(t *testing.T) {
 		const start = "UPDATE idempotency_keys_inbox SET running = TRUE"
 		b := newTab(t, i.ui(allEnabled))
 		execSQL(t, i.db, start+" WHERE event_id = 'a'")
-		form := b.open("?pending").click("Cancel all").shows("This includes 1 running message").form()
+		form := b.open("?pending").click("Cancel all").shows("Cancel 3 pending messages?", "The count omits 1 running message").form()
 
 		execSQL(t, i.db, start)
 		b.open("?pending").click("Cancel all").shows("Nothing to cancel", "only 4 running messages").lacks("Cancel 4")
@@ -164,5 +166,22 @@ func TestCancellingRunningMessagesSaysSo(t *testing.T) {
 		execSQL(t, i.db, "DELETE FROM idempotency_keys_inbox WHERE event_id = 'a'")
 		i.deliver("shopify", errors.New("timeout"), "later")
 		newTab(t, i.ui(allEnabled)).post(form).shows("reached 1 counted message first", "Still pending: 4 messages")
+	})
+}
+
+func TestResultHasATimeAndExpires(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		b := newTab(t, newTypicalIncident(t).ui(allEnabled))
+		b.open("?failed").click("Dismiss all").confirm()
+		copied := b.location.Query()
+		seconds, err := strconv.ParseInt(copied.Get("at"), 10, 64)
+		if err != nil {
+			t.Fatal(err)
+		}
+		b.shows("Dismissed 3 failures", "The action ended at "+time.Unix(seconds, 0).UTC().Format(time.DateTime))
+
+		copied.Set("at", strconv.FormatInt(seconds-int64(time.Hour/time.Second), 10))
+		b.open("?" + copied.Encode()).lacks("Dismissed")
 	})
 }

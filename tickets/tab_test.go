@@ -85,6 +85,7 @@ var (
 	anchor      = regexp.MustCompile(`<a [^>]*href="([^"]*)"[^>]*>(.*?)</a>`)
 	tag         = regexp.MustCompile(`<[^>]*>`)
 	hiddenField = regexp.MustCompile(`<input type="hidden" name="([^"]*)" value="([^"]*)"`)
+	selection   = regexp.MustCompile(`<select name="(group)"><option value="([^"]*)" selected`)
 	idCell      = regexp.MustCompile(`<td class="id"><a [^>]*>(.*?)</a>`)
 )
 
@@ -98,12 +99,24 @@ func (b *tab) main() string {
 // click follows the first link below the header that has exactly this label.
 func (b *tab) click(label string) *tab {
 	b.t.Helper()
-	for _, match := range anchor.FindAllStringSubmatch(b.main(), -1) {
+	return b.follow(b.main(), label)
+}
+
+// switchTo follows a link of the navigation.
+func (b *tab) switchTo(label string) *tab {
+	b.t.Helper()
+	header, _, _ := strings.Cut(b.page, "<main>")
+	return b.follow(header, label)
+}
+
+func (b *tab) follow(markup, label string) *tab {
+	b.t.Helper()
+	for _, match := range anchor.FindAllStringSubmatch(markup, -1) {
 		if textOf(match[2]) == label {
 			return b.open(html.UnescapeString(match[1]))
 		}
 	}
-	b.t.Fatalf("%s: got a page without a link %q:\n%.3000s", b.location, label, textOf(b.main()))
+	b.t.Fatalf("%s: got a page without a link %q:\n%.3000s", b.location, label, textOf(markup))
 	return nil
 }
 
@@ -112,6 +125,15 @@ func (b *tab) form() url.Values {
 	form := url.Values{}
 	for _, match := range hiddenField.FindAllStringSubmatch(b.page, -1) {
 		form.Add(match[1], html.UnescapeString(match[2]))
+	}
+	return form
+}
+
+// filterForm is form with the selected group.
+func (b *tab) filterForm() url.Values {
+	form := b.form()
+	for _, match := range selection.FindAllStringSubmatch(b.page, -1) {
+		form.Add(match[1], match[2])
 	}
 	return form
 }

@@ -13,9 +13,12 @@
 //
 // With [Options.AllowActions], you can act on one event, on a group with the same error, or on everything that matches a filter:
 //
-//   - Failures are the events that failed outside the inbox. They have no payload, so they can only be dismissed.
+//   - Failures are the events that failed outside the inbox. They have no payload, so they cannot be retried here.
 //   - Dead letters can be retried, or discarded together with their payloads.
 //   - Pending messages can be retried, or cancelled, which makes them dead letters.
+//
+// Dismissing a failure and discarding a dead letter store no key, so a later delivery still runs the handler. To prevent that, settle
+// the event on its page, which calls idempotency.Settle.
 //
 // An action shows a count to confirm, and excludes later events, so it is safe to repeat one that was interrupted. A retry
 // skips the messages whose keys may have expired, unless you select Force. "Retry last" moves a failed message behind the
@@ -46,7 +49,8 @@ func Handler(db *gorm.DB) http.Handler { return NewHandler(db, Options{}) }
 
 // Options enables the parts of the web UI that [Handler] omits. Each applies to everyone who can reach the handler.
 type Options struct {
-	// AllowActions lets users retry, cancel and discard messages and dismiss failures, after a confirmation. Defaults to false.
+	// AllowActions lets users retry, cancel and discard messages, dismiss failures and settle events, after a confirmation.
+	// Defaults to false.
 	//
 	// Each action is logged to db's logger as a warning, with its selection, its counts and the remote address. To record
 	// who acted, log POST requests in your authentication middleware.

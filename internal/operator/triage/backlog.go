@@ -129,6 +129,31 @@ func (t Triage) countMessages(ctx context.Context) ([]store.SourceBacklog, error
 	return t.inbox.Backlog(ctx, t.pool)
 }
 
+// CancelledCounts is the number of each source's dead letters that an operator has cancelled.
+type CancelledCounts struct {
+	BySource map[string]int64
+
+	// Partial reports that only the newest MaxScanned dead letters were read.
+	Partial bool
+}
+
+// CountCancelled is not a part of [Triage.Backlog], because no index has the reason of a dead letter.
+func (t Triage) CountCancelled(ctx context.Context) (CancelledCounts, error) {
+	counts := CancelledCounts{BySource: make(map[string]int64)}
+	scanned := 0
+	for letter, err := range t.newestFirst(ctx, Selection{Kinds: DeadLetters}, Cursor{}) {
+		if err != nil || scanned == MaxScanned {
+			counts.Partial = true
+			return counts, err
+		}
+		scanned++
+		if letter.IsCancelled() {
+			counts.BySource[letter.Key.Source]++
+		}
+	}
+	return counts, nil
+}
+
 // MaxPerHour is the number of dead letters at which [Triage.CountByHour] stops counting those of an hour.
 const MaxPerHour = 10_000
 

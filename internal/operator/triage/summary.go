@@ -64,6 +64,9 @@ type Summary struct {
 	// Failing is the number of pending messages that have failed before.
 	Failing int64
 
+	// Stalled is the number of pending messages that have been due for longer than StalledAfter.
+	Stalled int64
+
 	// Cancelled is the number of messages that an operator has cancelled.
 	Cancelled int64
 
@@ -237,6 +240,9 @@ func (s *summarizer) add(event Event) {
 	}
 	if event.State == Pending && !event.FailedAt.IsZero() {
 		s.Failing++
+	}
+	if event.Stalled {
+		s.Stalled++
 	}
 	if event.IsCancelled() {
 		s.Cancelled++

@@ -45,7 +45,7 @@ var (
 
 // actionNamed returns nil for an unknown name.
 func actionNamed(name string) *action {
-	for _, a := range []*action{retryAction, retryLastAction, cancelAction, discardAction, dismissAction} {
+	for _, a := range []*action{retryAction, retryLastAction, cancelAction, discardAction, dismissAction, settleAction} {
 		if a.Name == name {
 			return a
 		}
@@ -106,6 +106,7 @@ func (h handler) serveAction(w http.ResponseWriter, r *http.Request) {
 	}
 	result.Action = request.action
 	result.Interrupted = err != nil
+	result.At = time.Now()
 
 	// The URL stays relative. http.Redirect would add the request's path, which a router or a proxy may have changed.
 	w.Header().Set("Location", "?"+strings.TrimPrefix(request.ReturnURL, "?")+"&"+result.query().Encode())
@@ -190,6 +191,8 @@ func (h handler) checkAndChange(ctx context.Context, request actionRequest) (act
 	switch request.action {
 	case cancelAction:
 		return cancel(ctx, t, request.order)
+	case settleAction:
+		return h.settle(ctx, store.Key{Source: request.Selection.Source, EventID: request.Selection.EventID})
 	case retryAction:
 		done, err = t.Retry(ctx, request.Selection, retryOptions)
 	case retryLastAction:

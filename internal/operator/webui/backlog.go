@@ -11,7 +11,11 @@ import (
 const maxBacklogRows = 50
 
 // backlog has the numbers of unprocessed events of each source that has any.
-type backlog struct{ triage.Backlog }
+type backlog struct {
+	triage.Backlog
+
+	cancelled triage.CancelledCounts
+}
 
 // backlogRow is a source in the overview's table.
 type backlogRow struct {
@@ -28,6 +32,11 @@ type backlogCell struct {
 	Stalled bool
 	View    *view
 
+	// Cancelled is the number of dead letters that an operator has cancelled. More may be if MayOmitCancelled is set.
+	Cancelled        int64
+	CancelledURL     string
+	MayOmitCancelled bool
+
 	// IsLowerBound is set if the database has not counted all messages of the source.
 	IsLowerBound bool
 }
@@ -39,7 +48,7 @@ func (b *backlog) Counts(v *view) bool { return b != nil && b.Tables.Kinds()&v.k
 func (b *backlog) count(v *view, source string) (sum int64, isLowerBound bool) {
 	for _, counts := range b.Sources {
 		if source == "" || source == counts.Source {
-			cell := newBacklogCell(v, counts)
+			cell := b.newCell(v, counts)
 			sum += cell.Count
 			isLowerBound = isLowerBound || cell.IsLowerBound
 		}
@@ -53,7 +62,7 @@ func (b *backlog) Rows(columns []*view) []backlogRow {
 	for _, counts := range b.Sources[:min(len(b.Sources), maxBacklogRows)] {
 		r := backlogRow{Source: counts.Source}
 		for _, v := range columns {
-			r.Cells = append(r.Cells, newBacklogCell(v, counts))
+			r.Cells = append(r.Cells, b.newCell(v, counts))
 		}
 		rows = append(rows, r)
 	}
@@ -63,7 +72,7 @@ func (b *backlog) Rows(columns []*view) []backlogRow {
 // Omitted returns the number of sources that Rows omits.
 func (b *backlog) Omitted() int64 { return int64(max(0, len(b.Sources)-maxBacklogRows)) }
 
-func newBacklogCell(v *view, counts triage.SourceBacklog) backlogCell {
+func (b *backlog) newCell(v *view, counts triage.SourceBacklog) backlogCell {
 	cell := backlogCell{View: v, URL: newFilter(v, store.Key{Source: counts.Source}).URL()}
 	cell.IsLowerBound = counts.Capped && v.InInbox()
 	switch v {
@@ -73,6 +82,9 @@ func newBacklogCell(v *view, counts triage.SourceBacklog) backlogCell {
 	case deadView:
 		cell.Count = counts.Dead
 		cell.Oldest = counts.OldestDead
+		cell.Cancelled = b.cancelled.BySource[counts.Source]
+		cell.CancelledURL = newFilter(v, store.Key{Source: counts.Source}).CancelledURL()
+		cell.MayOmitCancelled = b.cancelled.Partial
 	case pendingView:
 		cell.Count = counts.Pending
 		cell.Oldest = counts.OldestPending

@@ -13,7 +13,7 @@ import (
 func TestUncountedMessagesAreNotShownAsZero(t *testing.T) {
 	t.Parallel()
 	p := &page{tables: &triage.Tables{}, Report: &triage.Report{HealthReport: &store.HealthReport{}}}
-	p.Backlog = &backlog{triage.Backlog{Tables: triage.Tables{Inbox: context.DeadlineExceeded}, Sources: []triage.SourceBacklog{{Source: "shop", Failures: 1}}}}
+	p.Backlog = &backlog{Backlog: triage.Backlog{Tables: triage.Tables{Inbox: context.DeadlineExceeded}, Sources: []triage.SourceBacklog{{Source: "shop", Failures: 1}}}}
 	var html strings.Builder
 	if err := pageTemplate.Execute(&html, p); err != nil {
 		t.Fatal(err)
@@ -28,7 +28,7 @@ func TestUncountedMessagesAreNotShownAsZero(t *testing.T) {
 func TestCappedCountsAreLowerBounds(t *testing.T) {
 	t.Parallel()
 	p := &page{tables: &triage.Tables{}, Report: &triage.Report{HealthReport: &store.HealthReport{}}}
-	p.Backlog = &backlog{triage.Backlog{Sources: []triage.SourceBacklog{{Source: "large", Failures: 7, Dead: 100_000, Capped: true}, {Source: "small", Dead: 3}}}}
+	p.Backlog = &backlog{Backlog: triage.Backlog{Sources: []triage.SourceBacklog{{Source: "large", Failures: 7, Dead: 100_000, Capped: true}, {Source: "small", Dead: 3}}}}
 	var html strings.Builder
 	if err := pageTemplate.Execute(&html, p); err != nil {
 		t.Fatal(err)

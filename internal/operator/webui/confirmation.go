@@ -62,6 +62,11 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 			return err
 		}
 		selection.Kinds = triage.Retryable // All payloads of an event move together, whichever list they are in.
+	case settleAction:
+		if _, isWholeEvent := p.Filter.wholeEvent(); !isWholeEvent {
+			return badRequest("Only one whole event can be settled. Use the button on its page.")
+		}
+		selection.Kinds = p.tables.Kinds()
 	}
 	var summary triage.Summary
 	var err error
@@ -82,7 +87,7 @@ func (p *page) loadConfirmation(ctx context.Context, query url.Values) error {
 	case summary.Partial:
 		query.Set("count", "all")
 		c.CountAllURL = "?" + query.Encode()
-	case summary.Total() > summary.Running:
+	case c.Changeable() > 0:
 		c.FormID = rand.Text()
 		c.Token = order{
 			Action:    requested.Name,
@@ -107,11 +112,17 @@ func (p *page) Subject(count int64) string {
 // Proposal describes the action and its events, such as "Retry 3 dead letters".
 func (p *page) Proposal() string {
 	c := p.Confirmation
-	if c.Action == retryLastAction {
+	switch c.Action {
+	case retryLastAction:
 		return "Retry " + plural(c.Total(), "message") + " last"
+	case settleAction:
+		return "Settle this event"
 	}
-	return c.Action.Label + " " + p.Subject(c.Total())
+	return c.Action.Label + " " + p.Subject(c.Changeable())
 }
+
+// Changeable returns the number of counted events that are not running. No action of the web UI changes a running message.
+func (c *confirmation) Changeable() int64 { return c.Total() - c.Running }
 
 // Duration returns how long the workers need at least for a retry.
 func (c *confirmation) Duration() time.Duration {

@@ -23,6 +23,9 @@ type event struct {
 	// FailureTarget is set if the event has an unresolved failure.
 	FailureTarget *target
 
+	// SettleTarget is set if the event can be settled.
+	SettleTarget *target
+
 	// Messages hides those of the record, whose errors are not redacted. It lacks the last OmittedMessages.
 	Messages        []message
 	OmittedMessages int64
@@ -40,7 +43,7 @@ func (p *page) loadEvent(ctx context.Context, key store.Key) error {
 	if err != nil {
 		return err
 	}
-	e := &event{Record: record}
+	e := &event{Record: record, SettleTarget: p.settleTarget(record)}
 	if record.Failure != nil {
 		e.FailureTarget = p.newTarget(newFilter(failuresView, key))
 	}

@@ -17,6 +17,8 @@ func (p *page) keepTypedSpace(ctx context.Context, typed string) error {
 	rows, err := p.exactRows(ctx, typed)
 	if len(rows) > 0 {
 		p.ID = typed
+	} else if p.ID != "" {
+		p.TrimmedID = typed
 	}
 	return err
 }
@@ -69,6 +71,8 @@ func (p *page) recordRows(record triage.Record) []row {
 		rows = append(rows, row{Key: record.Key, State: "in flight", Tone: toneInFlight})
 	case record.IsIncomplete():
 		rows = append(rows, row{Key: record.Key, At: record.Row.ClaimedAt, State: "incomplete", Tone: toneBad})
+	case record.IsSettled():
+		rows = append(rows, row{Key: record.Key, At: record.Row.ClaimedAt, State: "settled", Tone: toneGood})
 	case record.IsCommitted():
 		status, tone := describeStatus(true, record.Row.Status)
 		rows = append(rows, row{Key: record.Key, At: record.Row.ClaimedAt, State: "processed", Tone: tone, Summary: status})

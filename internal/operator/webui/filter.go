@@ -265,6 +265,12 @@ func (f filter) HasMessage() bool { return f.BodyHash != [32]byte{} }
 // IsEmpty reports whether the filter selects the whole view.
 func (f filter) IsEmpty() bool { return f.Source == "" && f.isOnlyBySource() }
 
+// wholeEvent returns the key of the event that the filter selects. It reports false if the filter has other conditions, or no event.
+func (f filter) wholeEvent() (store.Key, bool) {
+	key := store.Key{Source: f.Source, EventID: f.EventID}
+	return key, key.EventID != "" && f == newFilter(f.View, key)
+}
+
 func (f filter) isOnlyBySource() bool { return f == newFilter(f.View, store.Key{Source: f.Source}) }
 
 // checkErrorAccess rejects a selection whose result would reveal the hidden error of a message.

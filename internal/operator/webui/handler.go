@@ -22,7 +22,7 @@ type Config struct {
 	// Database names the database on every page, unless it is empty. It must not contain credentials.
 	Database string
 
-	// Actions allows retrying, cancelling and discarding.
+	// Actions allows retrying, cancelling, settling and discarding.
 	Actions Feature
 
 	// Payloads shows the URL, the headers and the body of a message.

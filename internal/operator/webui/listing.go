@@ -59,8 +59,10 @@ type groupRow struct {
 
 // loadListing loads one page of a view, and the groups of all of its pages.
 func (p *page) loadListing(ctx context.Context, query url.Values) error {
-	if isBlankField := slices.Equal(query[orderingKeyParameter], []string{""}); isBlankField {
-		query.Del(orderingKeyParameter)
+	for _, name := range []string{orderingKeyParameter, "group"} {
+		if isBlankField := slices.Equal(query[name], []string{""}); isBlankField {
+			query.Del(name)
+		}
 	}
 	if err := p.loadFilter(query); err != nil {
 		return err
@@ -95,7 +97,7 @@ func (p *page) loadListing(ctx context.Context, query url.Values) error {
 // completeCount takes the count of a long list from the backlog, which covers more messages than the groups do.
 func (p *page) completeCount(ctx context.Context, l *listing) error {
 	counted, err := p.triage.Backlog(ctx)
-	if b := (&backlog{counted}); err == nil && b.Counts(p.Filter.View) {
+	if b := (&backlog{Backlog: counted}); err == nil && b.Counts(p.Filter.View) {
 		count, isLowerBound := b.count(p.Filter.View, p.Source)
 		l.Count = max(l.Count, count)
 		l.IsLowerBound = isLowerBound

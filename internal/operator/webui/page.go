@@ -5,6 +5,7 @@ import (
 	"errors"
 	"html/template"
 	"net/url"
+	"strings"
 	"time"
 
 	"gorm.io/gorm"
@@ -52,6 +53,9 @@ type page struct {
 	ID     string
 	Source string
 	Filter filter
+
+	// TrimmedID is the text that was typed, if ID lacks its white space.
+	TrimmedID string
 
 	// SourceIdentifies is set if Source is part of the link to an event or an ordering key. The operator has not chosen
 	// it, so it must not narrow the next search.
@@ -106,7 +110,7 @@ func (p *page) load(ctx context.Context, location *url.URL) error {
 	query, queryErr := url.ParseQuery(location.RawQuery)
 	p.Filter.View = viewOf(query)
 	if p.Actions.Enabled { // This comes first, so that the result is shown even if the database has become unavailable.
-		p.Result = parseActionResult(query)
+		p.Result = parseActionResult(query, p.Now)
 	}
 	if err := p.loadForm(ctx, query); err != nil {
 		return err
@@ -177,6 +181,18 @@ func (p *page) Views() []*view {
 	return []*view{failuresView}
 }
 
+// TabURL returns the link to a view or, given nil, to all events. It keeps the source that the operator has chosen.
+func (p *page) TabURL(v *view) string {
+	query := url.Values{}
+	if p.Source != "" && !p.SourceIdentifies && p.Filter.EventID == "" {
+		query.Set("source", p.Source)
+	}
+	if v == nil {
+		return "?" + query.Encode()
+	}
+	return strings.TrimSuffix("?"+v.Parameter+"&"+query.Encode(), "&")
+}
+
 // loadDetails loads exactly the event that the URL names.
 func (p *page) loadDetails(ctx context.Context, query url.Values) error {
 	err := p.loadEvent(ctx, store.Key{Source: p.Source, EventID: parameter(query, "event")})
@@ -236,6 +252,12 @@ func (p *page) loadOverview(ctx context.Context) error {
 		logline.Warnf(ctx, p.db.Logger, "idempotency web UI: health check: %v", err)
 		return nil
 	}
-	p.Backlog = &backlog{p.Report.Backlog}
+	p.Backlog = &backlog{Backlog: p.Report.Backlog}
+	if dead, _ := p.Backlog.count(deadView, ""); dead > 0 {
+		p.Backlog.cancelled, err = p.triage.CountCancelled(ctx)
+	}
+	if err != nil { // The other counts are still right.
+		logline.Warnf(ctx, p.db.Logger, "idempotency web UI: count the cancelled messages: %v", err)
+	}
 	return nil
 }

@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/gorm-idempotency/idempotency/internal/operator/triage"
-	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
 // retryLastAction moves an event behind the others with its ordering key. It belongs to no view, because it applies only
@@ -29,8 +28,8 @@ func (p *page) offerRetryLast(record triage.Record, m message) {
 
 // checkRetryLast rejects a confirmation unless its filter selects a whole event that can be moved.
 func (p *page) checkRetryLast(ctx context.Context) error {
-	key := store.Key{Source: p.Filter.Source, EventID: p.Filter.EventID}
-	if key.EventID == "" || p.Filter != newFilter(p.Filter.View, key) {
+	key, isWholeEvent := p.Filter.wholeEvent()
+	if !isWholeEvent {
 		return badRequest("Only one whole event can be retried last. Use the button on its page.")
 	}
 	record, err := p.triage.Load(ctx, key)
