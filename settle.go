@@ -17,23 +17,33 @@ import (
 // Use it for an event that you resolve by hand, or that was processed before you adopted the plugin. [Forget] deletes such a key again.
 //
 // The transaction that stores a key also dismisses the event's failure, and deletes its pending messages and dead letters with their
-// payloads, unless the database role may not read the inbox. The messages that they have held back continue. If db is in a transaction,
-// Settle joins it, so that the keys commit together with your correction. Otherwise it commits up to 500 events at a time.
+// payloads. The messages that they have held back continue. If db is in a transaction, Settle joins it, so that the keys commit
+// together with your correction. Otherwise it commits up to 500 events at a time.
 //
-// Each ID must be exactly the one that deliveries use, including any spaces. A duplicate receives status 200 without a body, and
-// [DoValue] returns [ErrSkip] for it. The key is kept for the source's retention, but for at least 91 days, which covers every
-// webhook preset. If a provider can resend for longer, give its source a longer retention.
+// Each ID must be exactly the stored one, as "idempotency show" prints it, because Settle takes any other ID for a new event. The
+// presets for GitHub and Slack add a second part to the provider's ID.
+//
+// A duplicate receives status 200 without a body. [DoValue] returns [ErrSkip] for it, and the gRPC middleware an error. The key is
+// kept for the source's retention, but for at least 91 days, which covers every webhook preset. If a provider can resend for longer,
+// give its source a longer retention.
 //
 // # Results
 //
 // Settle returns one result per ID, in the same order, and an error if any of them has one.
-//   - If Replayed is set, the event was already processed or settled, so do not correct it. Nothing was changed.
+//   - If Replayed is set, the event was already processed or settled, so do not correct it. Its key, messages and failure remain.
 //   - Err is [ErrInFlight] if a delivery holds the key, or a worker of the inbox is running the event. Call Settle again later.
-//     A function of [WithBefore] runs before its delivery holds the key, so Settle does not notice it.
 //   - After an [InvalidKeyError] for any ID, no event was settled.
 //
 // The other errors are those of [DoBatch]. Settle is not a delivery, so it records no failures, and calls neither Config.Observe nor
 // Config.Trace.
+//
+// # Limits
+//
+// A call of another service runs before its delivery holds the key. Settle therefore cannot notice a function of [WithBefore], or the
+// external call of a message that arrives while your transaction is open.
+//
+// If there is an inbox, the database role needs its privileges. MySQL and MariaDB hide a table from a user without any, so Settle
+// then neither notices nor deletes messages.
 func Settle(ctx context.Context, db *gorm.DB, source string, ids ...string) ([]BatchResult, error) {
 	s, err := newSettlement(ctx, db, source, ids)
 	if err != nil {
@@ -88,42 +98,13 @@ func (s *settlement) deleteMessages(tx *gorm.DB, fresh []Event) error {
 		events.IDs = append(events.IDs, event.ID)
 	}
 	return txRunner(tx, s.store)(tx.Statement.Context, store.ReadWrite, func(ctx context.Context, e store.Executor) error {
-		hasInbox, err := s.store.Catalog().HasInbox(store.ReadCatalog(ctx, e.Conn))
-		if err != nil || !hasInbox {
+		// A query of a missing table would abort the transaction on PostgreSQL.
+		missing, err := s.store.Catalog().MissingColumns(store.ReadCatalog(ctx, e.Conn), s.plugin.table.Inbox(), store.InboxIdentity)
+		if hasInbox := len(missing) == 0; err != nil || !hasInbox {
 			return err
 		}
-		return deleteFromInbox(ctx, e, s.store.Inbox(), events)
+		return s.store.Inbox().Settle(ctx, e, events)
 	})
-}
-
-// errMessageRunning is needed because a worker's external call does not hold the event's key.
-var errMessageRunning = fmt.Errorf(`%w: a worker has started the event's message; if that worker was killed, first run "idempotency cancel --force"`,
-	ErrInFlight)
-
-func deleteFromInbox(ctx context.Context, e store.Executor, inbox store.InboxSettler, events store.Events) error {
-	orderingKeys, err := inbox.OrderingKeysOf(ctx, e, events)
-	if hasMessages := len(orderingKeys) > 0; err != nil || !hasMessages {
-		return err
-	}
-	if err := inbox.DeleteUnreserved(ctx, e, events); err != nil {
-		return err
-	}
-	remaining, err := inbox.OrderingKeysOf(ctx, e, events)
-	if err != nil {
-		return err
-	}
-	if len(remaining) > 0 {
-		return errMessageRunning
-	}
-	for _, orderingKey := range orderingKeys {
-		if orderingKey == "" {
-			continue
-		}
-		if err := inbox.ResumeFirst(ctx, e, store.Sequence{Source: events.Source, OrderingKey: orderingKey}); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // settledError returns the error of DoValue for a settled event. As a skip, it makes consumers and webhooks acknowledge the event.

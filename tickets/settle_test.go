@@ -48,11 +48,11 @@ func TestSettleReportsADeliveryThatWasFirst(t *testing.T) {
 		_, err := i.inbox.Retry(t.Context(), inbox.Filter{Source: "shopify", ID: "sh-2"})
 		i.check(err)
 		i.work()
-		b.post(processed).shows("Not settled", "do not correct it by hand", "Processed")
+		b.post(processed).shows("Nothing was changed", "do not correct the event", "Processed")
 
 		execSQL(t, i.db, "UPDATE idempotency_keys_inbox SET running = TRUE WHERE event_id = 'sh-waiting'")
 		b.post(running).shows("not settled, because it is in flight")
-		b.search("sh-waiting").click("Settle").shows("Nothing to settle", "A worker is running this event")
+		b.search("sh-waiting").click("Settle").shows("Cannot settle yet", "A worker is running this event")
 		i.wantIDs("idempotency_keys", "sh-2")
 	})
 }

@@ -138,7 +138,7 @@ func discardConsequence(counts triage.Counts) string {
 }
 
 const laterDeliveryWarning = `Discarding stores no key, so a later delivery of an unprocessed event still runs the handler. ` +
-	`To prevent that, use "idempotency settle".`
+	`To prevent that, use "idempotency settle" instead.`
 
 // unreadableTableNotes returns a note for each table that may have matches, but cannot be read.
 func (d *discardCommand) unreadableTableNotes(ctx context.Context) []string {

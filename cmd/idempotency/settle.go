@@ -2,9 +2,11 @@ package main
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -12,6 +14,7 @@ import (
 
 	"github.com/gorm-idempotency/idempotency"
 	"github.com/gorm-idempotency/idempotency/cmd/idempotency/internal/connect"
+	"github.com/gorm-idempotency/idempotency/internal/operator/sanitize"
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
@@ -22,23 +25,32 @@ make your correction only if that succeeds.
 This dismisses each event's failure, and permanently deletes its pending
 messages and dead letters. The messages that they have held back continue.
 
-ID must be the exact ID, as printed by "idempotency show". The command warns of
-an ID that has no failure, message or key. With --yes, it checks only the first
-100 IDs for that. To delete a mistaken key, use "idempotency forget".
+ID must be the exact ID, as printed by "idempotency show". Unless you pass more
+than ten, the command rejects a part of a stored ID. It warns of an ID that has
+no failure, message or key. With --yes, it checks only the first 100 IDs for
+that. To delete a mistaken key, use "idempotency forget".
 
 An event that was already processed or settled stays unchanged. So does one that
-is in flight: try again later. The exit code is 1 if no event was settled, or if
-any event still has no key.
+is in flight: try again later. The exit code is 1 if an event still has no key,
+or if you pass a single ID that already had one.
 
 A key is kept for 91 days, or for --retention if that is longer. Pass that flag
 if the provider can resend an event after more than 90 days.
 
-To import a file that has one ID per line, such as those of an older system:
+To import a file that has one ID per line, such as those of an older system, run
+this until its exit code is 0:
 
-  tr '\n' '\0' < ids.txt | xargs -0 idempotency settle --yes -- stripe`
+  tr -d '\r\0' < ids.txt | tr -s '\n' '\0' |
+    xargs -0 idempotency settle --yes -- stripe`
 
-// maxCheckedWithYes limits the lookups of an import, which take much longer than settling does.
-const maxCheckedWithYes = 100
+const (
+	// maxCheckedWithYes limits the lookups of an import, which take much longer than settling does.
+	maxCheckedWithYes = 100
+
+	// maxNamedEvents limits the warnings of typos, and the lines about existing keys. More IDs than that are an import,
+	// which may have only the provider's part of each.
+	maxNamedEvents = 10
+)
 
 // settleCommand is the state of the settle command.
 type settleCommand struct {
@@ -93,27 +105,34 @@ func (s *settleCommand) run(command *cobra.Command, args []string, db *gorm.DB) 
 	if errors.Is(err, idempotency.ErrInvalidKey) {
 		return err
 	}
-	settled, printErr := s.printResults(command, source, ids, results)
-	if err == nil && settled == 0 {
-		return errors.New("nothing was changed, because every event already has a key")
+	if len(ids) == 1 && results[0].Replayed {
+		err = errors.New("nothing was changed, because the event already has a key: do not correct it again")
 	}
-	return cmp.Or(err, printErr)
+	if s.json {
+		return cmp.Or(err, printJSON(command.OutOrStdout(), describeSettlement(source, ids, results)))
+	}
+	s.printResults(command, source, ids, results)
+	return err
 }
 
-// review warns of possible typos, and asks for confirmation.
+// review looks for mistaken IDs, and asks for confirmation.
 func (s *settleCommand) review(command *cobra.Command, db *gorm.DB, source string, ids []string) error {
 	ctx := command.Context()
-	if s.yes {
-		ids = ids[:min(len(ids), maxCheckedWithYes)]
-	}
+	printNotes(command, s.hiddenMessagesNote(ctx))
 	var withoutKey, messages int64
 	var unknown []store.Key
-	for _, id := range ids {
-		event, err := s.triage.Load(ctx, store.Key{Source: source, EventID: id})
-		if err != nil {
-			return err
+	for i, id := range ids {
+		isPaddedOrQuoted := strings.Trim(sanitize.Trim(id), `"'`) != id
+		if s.yes && i >= maxCheckedWithYes && !isPaddedOrQuoted {
+			continue
 		}
-		if !event.Exists() {
+		event, err := s.triage.Load(ctx, store.Key{Source: source, EventID: id})
+		switch {
+		case err != nil:
+			return err
+		case !event.Exists() && isPaddedOrQuoted:
+			return fmt.Errorf("nothing was changed, because no event has the ID %.100q: remove its surrounding spaces or quotes", id)
+		case !event.Exists():
 			unknown = append(unknown, event.Key)
 		}
 		if !event.IsCommitted() {
@@ -121,10 +140,12 @@ func (s *settleCommand) review(command *cobra.Command, db *gorm.DB, source strin
 			messages += int64(len(event.Messages))
 		}
 	}
-	s.warnOfTypos(command, db, unknown)
-	if problem := s.inboxProblem(ctx); problem != "" {
-		printNotes(command, "No messages are deleted, because "+problem+".")
+	if isImport := len(ids) > maxNamedEvents; !isImport {
+		if err := s.rejectInexactKeys(db, unknown); err != nil {
+			return err
+		}
 	}
+	warnOfTypos(command, unknown)
 	if s.yes || withoutKey == 0 {
 		return nil
 	}
@@ -136,19 +157,73 @@ func (s *settleCommand) review(command *cobra.Command, db *gorm.DB, source strin
 	return confirm(command, question+" Continue?")
 }
 
-// warnOfTypos names the first of the events of which the database knows nothing. An error only loses a hint.
-func (s *settleCommand) warnOfTypos(command *cobra.Command, db *gorm.DB, unknown []store.Key) {
-	const maxNamed = 5
-	for _, key := range unknown[:min(len(unknown), maxNamed)] {
-		warning := fmt.Sprintf("Warning: %v has neither a failure nor a message, so it may be a typo.", key)
-		if search, err := s.searchID(db, key); err == nil && len(search.matches) > 0 {
-			warning += fmt.Sprintf(" Did you mean %v?", search.matches[0].Key)
+// rejectInexactKeys returns an error if an unknown key stands for a stored event, as the ID from a provider's dashboard can. A key
+// of its own would hide that the event has been processed.
+func (s *settleCommand) rejectInexactKeys(db *gorm.DB, unknown []store.Key) error {
+	for _, typed := range unknown {
+		search, err := s.searchID(db, store.Key{EventID: typed.EventID})
+		if err != nil {
+			return err
 		}
-		printNotes(command, warning)
+		for _, event := range slices.Concat(search.matches, search.related) {
+			stored := event.Key
+			beginsWithID := strings.HasPrefix(stored.EventID+" ", typed.EventID+" ")
+			if strings.EqualFold(stored.Source, sanitize.Trim(typed.Source)) && (beginsWithID || providerID(stored) == typed.EventID) {
+				return fmt.Errorf("nothing was changed, because the source and ID must be exact: the stored %v %s", stored, describeOutcome(event))
+			}
+		}
 	}
-	if len(unknown) > maxNamed {
-		printNotes(command, fmt.Sprintf("The same applies to %s.", quantity(int64(len(unknown)-maxNamed), "more checked event")))
+	return nil
+}
+
+func warnOfTypos(command *cobra.Command, unknown []store.Key) {
+	for _, key := range unknown[:min(len(unknown), maxNamedEvents)] {
+		printNotes(command, fmt.Sprintf("Warning: %v has neither a failure nor a message, so it may be a typo.", key))
 	}
+	if len(unknown) > maxNamedEvents {
+		printNotes(command, fmt.Sprintf("The same applies to %s.", quantity(int64(len(unknown)-maxNamedEvents), "more checked event")))
+	}
+}
+
+// printResults names the events that the command has not settled, and counts the others.
+func (s *settleCommand) printResults(command *cobra.Command, source string, ids []string, results []idempotency.BatchResult) {
+	out := command.OutOrStdout()
+	var settled, unchanged int64
+	for i, result := range results {
+		key := store.Key{Source: source, EventID: ids[i]}
+		switch {
+		case errors.Is(result.Err, idempotency.ErrOutcomeUnknown):
+			fmt.Fprintf(out, "Unknown: this command may have settled %v. Check it with \"idempotency show\".\n", key)
+		case errors.Is(result.Err, idempotency.ErrInFlight):
+			fmt.Fprintf(out, "Not settled: %v is in flight, and may still be processed. Try again later.\n", key)
+		case result.Err != nil:
+			fmt.Fprintf(out, "Not settled: %v, because of an error.\n", key)
+		case !result.Replayed:
+			settled++
+		default:
+			unchanged++
+			if unchanged <= maxNamedEvents {
+				fmt.Fprintf(out, "Unchanged: %v was already %s at %s.\n", key, s.originOf(command.Context(), key), formatTime(result.ClaimedAt))
+			}
+		}
+	}
+	if unchanged > maxNamedEvents {
+		fmt.Fprintf(out, "Unchanged: %s with a key. Only --json lists all of them.\n", quantity(unchanged-maxNamedEvents, "more event"))
+	}
+	if settled > 0 {
+		fmt.Fprintf(out, "Settled %s of source %q.\n", quantity(settled, "event"), source)
+	}
+}
+
+// originOf tells how an event has got its key.
+func (s *settleCommand) originOf(ctx context.Context, key store.Key) string {
+	switch event, err := s.triage.Load(ctx, key); {
+	case err != nil:
+		return "processed or settled"
+	case event.IsSettled():
+		return "settled"
+	}
+	return "processed"
 }
 
 // settleResult is an element of the JSON output of settle.
@@ -160,51 +235,15 @@ type settleResult struct {
 	Error     *string    `json:"error"`
 }
 
-// printResults names each event that the command has not settled, and returns the number of the others.
-func (s *settleCommand) printResults(command *cobra.Command, source string, ids []string, results []idempotency.BatchResult) (settled int64, err error) {
-	var described []settleResult
-	var lines []string
+func describeSettlement(source string, ids []string, results []idempotency.BatchResult) []settleResult {
+	described := make([]settleResult, len(results))
 	for i, result := range results {
-		key := store.Key{Source: source, EventID: ids[i]}
-		d := settleResult{Source: source, EventID: key.EventID}
-		switch {
-		case errors.Is(result.Err, idempotency.ErrInFlight):
-			d.Error = new(idempotency.ErrInFlight.Error())
-			lines = append(lines, fmt.Sprintf("Not settled: %v is in flight, and may still be processed. Try again later.", key))
-		case result.Err != nil:
-			d.Error = new(result.Err.Error())
-			lines = append(lines, fmt.Sprintf("An error stopped %v. Run the command again.", key))
-		case result.Replayed:
-			d.ClaimedAt = utc(result.ClaimedAt)
-			lines = append(lines, s.describeExistingKey(command, key, result.ClaimedAt))
-		default:
-			d.Settled = true
-			d.ClaimedAt = utc(result.ClaimedAt)
-			settled++
+		described[i] = settleResult{Source: source, EventID: ids[i], Settled: result.Err == nil && !result.Replayed}
+		if result.Err != nil {
+			described[i].Error = new(result.Err.Error())
+		} else {
+			described[i].ClaimedAt = utc(result.ClaimedAt)
 		}
-		described = append(described, d)
 	}
-	out := command.OutOrStdout()
-	if s.json {
-		return settled, printJSON(out, described)
-	}
-	for _, line := range lines {
-		fmt.Fprintln(out, line)
-	}
-	if settled > 0 {
-		fmt.Fprintf(out, "Settled %s of source %q.\n", quantity(settled, "event"), source)
-	}
-	return settled, nil
-}
-
-func (s *settleCommand) describeExistingKey(command *cobra.Command, key store.Key, claimedAt time.Time) string {
-	outcome := "processed or settled"
-	switch row, err := s.triage.RowOf(command.Context(), key); {
-	case err != nil || row == nil:
-	case store.IsSettled(row.Digest):
-		outcome = "settled"
-	default:
-		outcome = "processed"
-	}
-	return fmt.Sprintf("Unchanged: %v was already %s at %s.", key, outcome, formatTime(claimedAt))
+	return described
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -22,7 +23,7 @@ func TestSettleEndsAFailureAndADeadLetter(t *testing.T) {
 			lookupCase{args: words("show", "failed"), status: exitFailed, want: words("idempotency settle shop failed")},
 			lookupCase{
 				args: words("settle", "shop", "dead", "failed"), status: exitFailed,
-				want: words("This settles 2 events", "For 91d", "deletes 1 payload", "nothing was changed"), unwanted: words("typo"),
+				want: words("nothing was changed", "This settles 2 events", "For 91d", "deletes 1 payload"), unwanted: words("typo"),
 			},
 			lookupCase{args: words("settle", "shop", "dead", "failed", "dead", "-y"), want: words(`Settled 2 events of source "shop".`)},
 			lookupCase{args: words("list", "--failed"), want: words("other"), unwanted: words("timeout")},
@@ -45,12 +46,19 @@ func TestSettleWarnsOfATypoBeforeItAsks(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		i := newIncident(t)
 		i.addFailure("github", "guid 4711", "timeout")
-		out, err := i.runAndReply("settle github guid", func() string { return "n" })
+		out, err := i.runAndReply("settle github gudi", func() string { return "n" })
 		beforeQuestion, _, asked := strings.Cut(strings.Join(strings.Fields(out), " "), "Continue?")
-		if err == nil || !asked || !strings.Contains(beforeQuestion, `may be a typo. Did you mean event "guid 4711"`) {
+		if err == nil || !asked || !strings.Contains(beforeQuestion, "may be a typo") {
 			t.Errorf("got error %v, want a warning and a declined question\n%s", err, out)
 		}
+		i.deliver("shop", "bug", "dead 7")
+		padded := slices.Concat(words("settle", "github", "-y"), incidentIDs(2*maxCheckedWithYes), words("zzz "))
 		i.run(
+			lookupCase{args: words("settle", "github", "guid", "-y"), status: exitFailed, want: words(`the stored event "guid 4711"`)},
+			lookupCase{args: words("settle", "GitHub", "guid 4711", "-y"), status: exitFailed, want: words(`of source "github" has not been`)},
+			lookupCase{args: words("settle", "shop", "new", "dead", "-y"), status: exitFailed, want: words(`"dead 7"`)},
+			lookupCase{args: words("settle", "github", `"a"`, "-y"), status: exitFailed, want: words("spaces or quotes")},
+			lookupCase{args: padded, status: exitFailed, want: words(`"zzz "`, "spaces or quotes")},
 			lookupCase{args: words("settle", "github", "guid 4711", "line\r", "-y"), status: exitFailed, want: words(`"line\r"`, "control character")},
 			lookupCase{args: words("settle", "github", "guid 4711", "(no valid ID)", "-y"), status: exitFailed, want: words("discard")},
 			lookupCase{args: words("settle", "github"), status: exitFailed, want: words("at least one ID")},
@@ -83,9 +91,32 @@ func TestSettleSaysWhoWasFirst(t *testing.T) {
 		}
 		i.run(lookupCase{
 			args: words("settle", "shop", "running", "newer", "-y"), status: exitFailed,
-			want: words(`Not settled: event "running"`, "Settled 1 event", "cancel --force"),
+			want: words(`Not settled: event "running"`, "Settled 1 event", "cancel the message with --force"),
 		})
 		i.assertState(incidentState{pending: 1})
+	})
+}
+
+func TestSettleRejectsThePartialIDOfAProcessedEvent(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.add("shop", "payload", "guid 77")
+		i.fixAndAssertEffects("guid 77")
+		i.run(lookupCase{args: words("settle", "shop", "guid", "-y"), status: exitFailed, want: words(`"guid 77"`, "was claimed at")})
+	})
+}
+
+func TestImportCanBeRepeated(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		i := newIncident(t)
+		i.addFailure("shop", "padded ", "timeout")
+		args := slices.Concat(words("settle", "shop", "-y", "padded "), incidentIDs(599))
+		i.run(
+			lookupCase{args: args, want: words("Settled 600 events")},
+			lookupCase{args: args, want: words("Unchanged: 590 more events"), unwanted: words("Settled ")},
+		)
 	})
 }
 

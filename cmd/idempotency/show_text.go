@@ -308,7 +308,7 @@ func (s *showCommand) printNextSteps(command *cobra.Command, event triage.Record
 		suggest("A retry cannot change a processed event. If the other delivery is not needed, discard it", "discard")
 	default:
 		suggest("If you resolve the event by hand, first settle it, so that no later delivery is processed", "settle")
-		suggest("If a later delivery may still be processed, discard it instead", "discard")
+		suggest("If you want a later delivery to run the handler, discard it instead", "discard")
 	}
 	printSuggestions(command, suggestions)
 }

@@ -84,9 +84,9 @@ func finishEach(ctx context.Context, gormDB *gorm.DB, messages []Message) error 
 	return nil
 }
 
-func settleEach(ctx context.Context, gormDB *gorm.DB, messages []Message) error {
+func ackOrRetryEach(ctx context.Context, gormDB *gorm.DB, messages []Message) error {
 	for _, message := range messages {
-		settle(message, process(ctx, idempotency.Wrap(gormDB), message))
+		ackOrRetry(message, process(ctx, idempotency.Wrap(gormDB), message))
 	}
 	return nil
 }
@@ -290,12 +290,12 @@ func TestPrintedConsumerDeadLettersARecordThatPanics(t *testing.T) {
 }
 
 // This is the mistake that the page warns of.
-func TestNextCommitSkipsARecordThatSettleLeavesUncommitted(t *testing.T) {
+func TestNextCommitSkipsARecordThatAckOrRetryLeavesUncommitted(t *testing.T) {
 	t.Parallel()
 	for name, handle := range map[string]pollHandler{
-		"records": settleEach,
+		"records": ackOrRetryEach,
 		"batches": func(ctx context.Context, gormDB *gorm.DB, messages []Message) error {
-			settleBatch(ctx, gormDB, messages)
+			ackOrRetryBatch(ctx, gormDB, messages)
 			return nil
 		},
 	} {

@@ -76,17 +76,6 @@ const (
 	InboxTriggerProblem  = "a BEFORE INSERT trigger can drop or alter a message: use an AFTER trigger or a column default instead"
 )
 
-// HasInbox reports whether the keys have an inbox table that the role may read. It sends no query to a missing table, so it can
-// run in the application's transaction.
-func (c Catalog) HasInbox(read CatalogReader) (bool, error) {
-	missing, err := c.MissingColumns(read, c.Keys.Inbox(), InboxIdentity)
-	if err != nil || len(missing) > 0 {
-		return false, err
-	}
-	rows, err := read(c.MonitoredQuery(c.Keys.Inbox()))
-	return len(rows) > 0, err
-}
-
 // InboxProblems returns each reason that the inbox table cannot be used.
 func (c Catalog) InboxProblems(read CatalogReader) ([]string, error) {
 	missing, err := c.MissingColumns(read, c.Keys.Inbox(), inboxColumns)

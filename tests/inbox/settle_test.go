@@ -222,6 +222,62 @@ func requireSettlingYieldsToACall(a *app) {
 	requireEqual(t, "Replayed", a.settle("mail", "running")[0].Replayed, true)
 }
 
+func TestSettleSeesACallThatIsNewerThanItsSnapshot(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		err := a.db.Transaction(func(tx *gorm.DB) error {
+			requireNoError(t, tx.Find(&[]order{}).Error)
+			worker := a.another(setup{})
+			worker.add("running")
+			worker.exec("UPDATE idempotency_keys_inbox SET running = TRUE, run_at = " + a.fromNow(time.Hour))
+			_, err := idempotency.Settle(t.Context(), tx, jobs, "running")
+			return err
+		})
+		requireEqual(t, "decision", idempotency.Decide(err), idempotency.Pause)
+		requireEqual(t, "keys", a.count("idempotency_keys"), 0)
+	}, testdb.RowLocks)
+}
+
+func TestConcurrentSettlementsReleaseTheirKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a, s := newAppWithOldBacklog(t)
+		var second <-chan error
+		requireNoError(t, a.db.Transaction(func(tx *gorm.DB) error {
+			_, err := idempotency.Settle(t.Context(), tx, jobs, "y")
+			second = inBackground(func() error { return a.another(setup{}).creditByHand(jobs, "z", nil) })
+			eventually(t, "the second call to wait", func() bool {
+				return a.count("pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'") > 0
+			})
+			return err
+		}))
+		requireNoError(t, receive(t, second))
+		a.runOnce()
+		requireList(t, "processed", &s.done, "x")
+	}, testdb.PostgreSQL)
+}
+
+// A message that Settle cannot see may be running.
+func TestSettleFailsIfTheInboxIsHidden(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.add("hidden")
+		role := fixture.NewRole(t, a.db)
+		restricted := a.another(setup{dialector: withParameter(t, "role="+role)})
+		a.exec("GRANT ALL ON idempotency_keys TO " + role)
+		_, err := idempotency.Settle(t.Context(), restricted.db, jobs, "hidden")
+		requireContains(t, fmt.Sprint(err), "permission denied")
+
+		a.exec("GRANT ALL ON idempotency_keys_inbox TO " + role)
+		a.exec("ALTER TABLE idempotency_keys_inbox ENABLE ROW LEVEL SECURITY")
+		_, err = idempotency.Settle(t.Context(), restricted.db, jobs, "hidden")
+		requireError(t, err, idempotency.ErrSchema)
+		requireEqual(t, "keys", a.count("idempotency_keys"), 0)
+	}, testdb.PostgreSQL)
+}
+
 func TestSettleYieldsToTheHolderOfAKey(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -309,7 +309,7 @@ var recoveryMutants = []mutant{
 	},
 	{
 		name:  "settle-leaves-the-ordering-key-held",
-		file:  "settle.go",
+		file:  "internal/store/inbox_settle.go",
 		old:   "if orderingKey == \"\" {",
 		new:   "if true {",
 		pkg:   "tests/inbox",

@@ -58,6 +58,25 @@ func TestHandlerMaySwitchToAnAPIRole(t *testing.T) {
 	}, testdb.PostgreSQL)
 }
 
+func TestSettleDeletesMessagesInSpiteOfAnAPIRole(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		db := openLikeSupabase(t)
+		in, err := inbox.New(db, inbox.Config{})
+		fixture.RequireNoError(t, err)
+		fixture.RequireNoError(t, in.Add(db, inbox.Message{Source: "s", ID: "evt"}))
+		fixture.RequireNoError(t, db.Transaction(func(tx *gorm.DB) error {
+			fixture.MustExec(t, tx, switchToAPIRole)
+			_, err := idempotency.Settle(t.Context(), tx, "s", "evt")
+			return errors.Join(err, fixture.WriteOrder(tx))
+		}))
+		assertOrdersOfAPIRole(t, db, 1)
+		if left := fixture.QueryValue[int](t, db, "SELECT count(*) FROM idempotency_keys_inbox"); left != 0 {
+			t.Errorf("got %d messages, want none", left)
+		}
+	}, testdb.PostgreSQL)
+}
+
 func TestResponseIsStoredAfterASwitchToAnAPIRole(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {

@@ -101,7 +101,7 @@ func (t Triage) Load(ctx context.Context, key store.Key) (Record, error) {
 		record.Failure = &failures[0]
 	}
 
-	record.Row, err = t.RowOf(ctx, key)
+	record.Row, err = t.rowOf(ctx, key)
 	if err != nil || record.Row != nil {
 		return record, err
 	}
@@ -109,7 +109,7 @@ func (t Triage) Load(ctx context.Context, key store.Key) (Record, error) {
 	if err != nil || record.Holder != nil {
 		return record, err
 	}
-	record.Row, err = t.RowOf(ctx, key) // A holder may have committed since the first read.
+	record.Row, err = t.rowOf(ctx, key) // A holder may have committed since the first read.
 	return record, err
 }
 
@@ -133,8 +133,7 @@ func (t Triage) messagesOf(ctx context.Context, key store.Key) ([]Event, error) 
 	return messages, t.addOrder(ctx, messages)
 }
 
-// RowOf returns the committed row of a key, or nil.
-func (t Triage) RowOf(ctx context.Context, key store.Key) (row *store.Record, err error) {
+func (t Triage) rowOf(ctx context.Context, key store.Key) (row *store.Record, err error) {
 	err = t.keys.RunInTx(ctx, t.pool.Conn, store.ReadOnly, func(tx gorm.ConnPool) error {
 		row, err = t.keys.Get(ctx, store.Executor{Conn: tx, Logger: t.pool.Logger}, key)
 		return err

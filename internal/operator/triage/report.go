@@ -131,10 +131,11 @@ func checkOldFailures(health *store.HealthReport, sources []SourceBacklog) {
 	health.Add(store.Finding{
 		Check:    "old-failures",
 		Severity: store.Warning,
-		Message: fmt.Sprintf("An event of source %q first failed %s ago, and has not been processed. Its sender may have stopped retrying. "+
+		Message: fmt.Sprintf("An event of source %q first failed %s ago, and is still unresolved. Its sender may have stopped retrying. "+
 			"Sources with a failure that is over a day old: %d.", worst.Source, FormatAge(worst.OldestFailure), len(affected)),
 		Remedy: `Read the errors with "idempotency list --failed", fix the cause, and have the sender resend the events. ` +
-			`If you resolve an event by hand instead, first run "idempotency settle". See ` + Runbook + "#retrying-a-failed-event",
+			`If you resolve an event by hand instead, first run "idempotency settle". If it had a different payload or no valid ID, ` +
+			`neither helps: check it, and run "idempotency discard". See ` + Runbook + "#retrying-a-failed-event",
 	})
 }
 

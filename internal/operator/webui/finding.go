@@ -27,7 +27,7 @@ var summaries = map[string]string{
 	"multi-primary":      "Calls inside an existing transaction are rejected in multi-primary mode.",
 	"no-transactions":    "Some tables cannot roll back a handler's writes.",
 	"not-durable":        "A crash of the server can lose acknowledged events.",
-	"old-failures":       "An event that first failed over a day ago is still unprocessed.",
+	"old-failures":       "An event that first failed over a day ago is still unresolved.",
 	"outside-group":      "The server accepts writes outside its replication group.",
 	"overdue-keys":       "Expired keys are not being deleted.",
 	"privileges":         "The database role may not execute a built-in function.",

@@ -43,6 +43,7 @@ func (s *Store) Inbox() store.Inbox {
 		DueHint:          " FORCE INDEX (due)",
 		SkipLocked:       forShareSkipLocked,
 		AllowSkipLocked:  allowSkipLocked,
+		ForUpdate:        " FOR UPDATE",
 		DeleteByKey:      "DELETE m FROM " + name + " AS m" + sqlbase.ForcePrimaryKey,
 		Inline:           guarded,
 		Recognize:        recognize,

@@ -27,6 +27,15 @@ const primaryKey = "event_id, source, body_hash"
 
 // Probe implements store.Inbox.
 func (i inbox) Probe(ctx context.Context, e store.Executor) error {
+	if err := i.checkVisible(ctx, e); err != nil {
+		return err
+	}
+	_, err := i.summaries(ctx, e, "read the table", "false", "event_id", 1)
+	return err
+}
+
+// checkVisible returns an error if the table is missing, or row-level security hides all of its rows.
+func (i inbox) checkVisible(ctx context.Context, e store.Executor) error {
 	table, err := visibilityOf(ctx, e.Conn, i.table)
 	switch {
 	case err != nil:
@@ -36,8 +45,7 @@ func (i inbox) Probe(ctx context.Context, e store.Executor) error {
 	case table.looksEmpty:
 		return store.Mark(&store.HiddenRowsError{Rows: "messages", Fix: `run "idempotency doctor" for the fix`}, store.ErrSchema)
 	}
-	_, err = i.summaries(ctx, e, "read the table", "false", "event_id", 1)
-	return err
+	return nil
 }
 
 // Backlog implements store.Inbox.

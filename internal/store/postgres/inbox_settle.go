@@ -7,7 +7,21 @@ import (
 	"github.com/gorm-idempotency/idempotency/internal/store"
 )
 
-// OrderingKeysOf implements store.Inbox.
+// Settle implements store.Inbox. It fails if it cannot see the messages, because one of them may be running.
+func (i inbox) Settle(ctx context.Context, e store.Executor, events store.Events) error {
+	return i.keys.session.outsideAPIRole(ctx, e, "DELETE FROM "+i.name, nil, func(ctx context.Context, e store.Executor) error {
+		query := `SELECT 1 FROM pg_catalog.pg_class t WHERE t.oid = ` + regclass(i.table) + ` AND ` + belongsToKeys(i.keys.table)
+		if rows, err := store.ReadCatalog(ctx, e.Conn)(query); err != nil || len(rows) == 0 {
+			return err
+		}
+		if err := i.checkVisible(ctx, e); err != nil {
+			return err
+		}
+		return store.DeleteSettled(ctx, e, i, events)
+	})
+}
+
+// OrderingKeysOf implements store.Settler.
 func (i inbox) OrderingKeysOf(ctx context.Context, e store.Executor, events store.Events) ([]string, error) {
 	var p params
 	query := `SELECT ` + encodedText("ordering_key") + ` FROM (SELECT DISTINCT ordering_key FROM ` + i.name + `
@@ -16,7 +30,7 @@ func (i inbox) OrderingKeysOf(ctx context.Context, e store.Executor, events stor
 	return keys, i.wrapError("find the messages of settled events", err)
 }
 
-// DeleteUnreserved implements store.Inbox.
+// DeleteUnreserved implements store.Settler.
 func (i inbox) DeleteUnreserved(ctx context.Context, e store.Executor, events store.Events) error {
 	var p params
 	query := `DELETE FROM ` + i.name + ` WHERE ` + p.isOneOf(events) + ` AND NOT (running AND ` + isNotDueUnindexed + `)`
@@ -24,17 +38,18 @@ func (i inbox) DeleteUnreserved(ctx context.Context, e store.Executor, events st
 	return i.wrapError("delete the messages of settled events", err)
 }
 
-// ResumeFirst implements store.Inbox.
-func (i inbox) ResumeFirst(ctx context.Context, e store.Executor, sequence store.Sequence) error {
+// FirstOf implements store.Settler.
+func (i inbox) FirstOf(ctx context.Context, e store.Executor, sequence store.Sequence) (string, error) {
 	head, err := i.Head(ctx, e, sequence, 1)
-	if err != nil || len(head) == 0 {
-		return err
-	}
+	return head.First().EventID, err
+}
+
+// MakeDue implements store.Settler.
+func (i inbox) MakeDue(ctx context.Context, e store.Executor, key store.Key) error {
 	var p params
-	first := store.Key{Source: sequence.Source, EventID: head.First().EventID}
 	query := `UPDATE ` + i.name + ` SET run_at = statement_timestamp(), held_until = NULL
-WHERE ` + p.isEvent(first) + ` AND (` + isHeld + ` OR NOT running AND ` + isActive + `)`
-	_, err = e.Exec(ctx, query, p.args...)
+WHERE ` + p.isEvent(key) + ` AND (` + isHeld + ` OR NOT running AND ` + isActive + `)`
+	_, err := e.Exec(ctx, query, p.args...)
 	return i.wrapError("resume a held message", err)
 }
 

@@ -51,11 +51,15 @@ func columnsQuery(table store.Table) string {
 	return "SELECT attname AS name FROM pg_catalog.pg_attribute WHERE attrelid = " + regclass(table)
 }
 
-// monitoredQuery omits a table that belongs to the keys of another schema. A tenant that uses no inbox still finds the
-// one in public through its search path.
 func monitoredQuery(keys, table store.Table) string {
 	return `SELECT 1 FROM pg_catalog.pg_class t WHERE t.oid = ` + regclass(table) + ` AND pg_catalog.has_any_column_privilege(t.oid, 'SELECT')
-  AND NOT EXISTS (SELECT FROM pg_catalog.pg_class k
+  AND ` + belongsToKeys(keys)
+}
+
+// belongsToKeys returns the condition that the table t does not belong to the keys of another schema. A tenant that uses no inbox
+// still finds the one in public through its search path.
+func belongsToKeys(keys store.Table) string {
+	return `NOT EXISTS (SELECT FROM pg_catalog.pg_class k
     WHERE k.relnamespace = t.relnamespace AND k.relname = ` + store.QuoteLiteral(keys.Name) + ` AND k.oid <> ` + regclass(keys) + `)`
 }
 
