@@ -396,6 +396,18 @@ func TestInvalidIDSettlesNothing(t *testing.T) {
 	})
 }
 
+// Stored keys must stay settled in every later version.
+func TestSettledDigestNeverChanges(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{})
+		a.settle(jobs, "settled")
+		key, err := idempotency.Lookup(t.Context(), a.db, jobs, "settled")
+		requireNoError(t, err)
+		requireEqual(t, "digest", string(key.PayloadDigest), "settled:"+strings.Repeat("\x00", 32))
+	})
+}
+
 func TestSettledKeyOutlastsEveryResend(t *testing.T) {
 	t.Parallel()
 	testdb.Each(t, func(t *testing.T) {
