@@ -79,6 +79,7 @@ func runWithManyWriters(t *testing.T, c cluster) {
 	c.run(t, "batch loses some keys", testBatchLosesSomeKeys)
 	c.run(t, "conflict on another row", testConflictOnAnotherRow)
 	c.run(t, "duplicates on all nodes", testDuplicatesOnAllNodes)
+	c.run(t, "Settle races with other nodes", testSettleRacesWithOtherNodes)
 	c.run(t, "WithBefore on a lagging node", testWithBeforeOnLaggingNode)
 	c.run(t, "transaction too large", testTransactionTooLarge)
 	c.run(t, "concurrent migrations", testConcurrentMigrations)

@@ -16,6 +16,7 @@ import (
 	"gorm.io/gorm"
 
 	"github.com/gorm-idempotency/idempotency"
+	"github.com/gorm-idempotency/idempotency/inbox"
 	"github.com/gorm-idempotency/idempotency/migrations"
 )
 
@@ -223,4 +224,38 @@ func testDoctorOutsideGroup(t *testing.T, c cluster) {
 	requireNoError(t, db.Exec("STOP GROUP_REPLICATION").Error)
 	requireNoError(t, db.Exec("SET GLOBAL read_only = OFF").Error)
 	assertDoctor(t, db, "group-replication-single-primary", "outside-group")
+}
+
+func testSettleRacesWithOtherNodes(t *testing.T, c cluster) {
+	nodes := c.openWithInbox(t)
+	in, err := inbox.New(nodes[0], inbox.Config{})
+	requireNoError(t, err)
+	for n := range 20 {
+		event := fmt.Sprint("event-", n)
+		requireNoError(t, in.Add(nodes[0], inbox.Message{Source: source, ID: event, OrderingKey: "key"}))
+		var settled []idempotency.BatchResult
+		errs := make([]error, len(nodes))
+		onEachNode(nodes, func(node int, db *gorm.DB) {
+			if node == 0 {
+				settled, errs[node] = idempotency.Settle(t.Context(), db, source, event)
+				return
+			}
+			time.Sleep(time.Duration(n) * time.Millisecond) // This varies the winner.
+			_, errs[node] = idempotency.Do(db, source, event, nil, createOrder(event, "handler"))
+		})
+		requireNoError(t, errs[0])
+		for _, err := range errs[1:] {
+			if err != nil {
+				assertTransient(t, err)
+			}
+		}
+		messages := "SELECT COUNT(*) FROM idempotency_keys_inbox WHERE event_id = '" + event + "'"
+		if settled[0].Replayed {
+			assertOrders(t, nodes, event, "handler")
+			assertOnAllNodes(t, nodes, messages, 1)
+		} else {
+			assertOrders(t, nodes, event)
+			assertOnAllNodes(t, nodes, messages, 0)
+		}
+	}
 }
