@@ -32,13 +32,13 @@ that. To delete a mistaken key, use "idempotency forget".
 
 An event that was already processed or settled stays unchanged. So does one that
 is in flight: try again later. The exit code is 1 if an event still has no key,
-or if you pass a single ID that already had one.
+or if you pass at most ten IDs, and one of them already had a key.
 
 A key is kept for 91 days, or for --retention if that is longer. Pass that flag
 if the provider can resend an event after more than 90 days.
 
 To import a file that has one ID per line, such as those of an older system, run
-this until its exit code is 0:
+this. After an error, correct the file and run it again.
 
   tr -d '\r\0' < ids.txt | tr -s '\n' '\0' |
     xargs -0 idempotency settle --yes -- stripe`
@@ -47,8 +47,7 @@ const (
 	// maxCheckedWithYes limits the lookups of an import, which take much longer than settling does.
 	maxCheckedWithYes = 100
 
-	// maxNamedEvents limits the warnings of typos, and the lines about existing keys. More IDs than that are an import,
-	// which may have only the provider's part of each.
+	// maxNamedEvents limits the warnings of typos, and the lines about existing keys.
 	maxNamedEvents = 10
 )
 
@@ -105,8 +104,9 @@ func (s *settleCommand) run(command *cobra.Command, args []string, db *gorm.DB) 
 	if errors.Is(err, idempotency.ErrInvalidKey) {
 		return err
 	}
-	if len(ids) == 1 && results[0].Replayed {
-		err = errors.New("nothing was changed, because the event already has a key: do not correct it again")
+	hadKey := func(result idempotency.BatchResult) bool { return result.Replayed }
+	if err == nil && !isImport(ids) && slices.ContainsFunc(results, hadKey) {
+		err = errors.New(`an event already had a key, so do not correct it again. If it still has a failure or a dead letter, use "idempotency discard"`)
 	}
 	if s.json {
 		return cmp.Or(err, printJSON(command.OutOrStdout(), describeSettlement(source, ids, results)))
@@ -114,6 +114,10 @@ func (s *settleCommand) run(command *cobra.Command, args []string, db *gorm.DB) 
 	s.printResults(command, source, ids, results)
 	return err
 }
+
+// isImport reports whether there are too many IDs for manual corrections. An import may be repeated, and may have only the
+// provider's part of each ID.
+func isImport(ids []string) bool { return len(ids) > 10 }
 
 // review looks for mistaken IDs, and asks for confirmation.
 func (s *settleCommand) review(command *cobra.Command, db *gorm.DB, source string, ids []string) error {
@@ -140,7 +144,7 @@ func (s *settleCommand) review(command *cobra.Command, db *gorm.DB, source strin
 			messages += int64(len(event.Messages))
 		}
 	}
-	if isImport := len(ids) > maxNamedEvents; !isImport {
+	if !isImport(ids) {
 		if err := s.rejectInexactKeys(db, unknown); err != nil {
 			return err
 		}

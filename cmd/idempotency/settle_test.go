@@ -1,6 +1,7 @@
 package main
 
 import (
+	"encoding/json"
 	"os"
 	"path/filepath"
 	"slices"
@@ -30,7 +31,7 @@ func TestSettleEndsAFailureAndADeadLetter(t *testing.T) {
 			lookupCase{args: words("show", "dead"), want: words("settled at 20", "without running a handler")},
 			lookupCase{args: words("show", "dead", "--json"), want: words(`"settled_at": "20`, `"digest": null`)},
 			lookupCase{args: words("show", "dead", "--body", body), want: words("every payload is a duplicate")},
-			lookupCase{args: words("settle", "shop", "dead"), status: exitFailed, want: words("was already settled at", "nothing was changed")},
+			lookupCase{args: words("settle", "shop", "dead"), status: exitFailed, want: words("was already settled at", "do not correct it again")},
 		)
 		i.add("shop", "another payload", "dead", "failed")
 		i.fixAndAssertEffects()
@@ -85,9 +86,10 @@ func TestSettleSaysWhoWasFirst(t *testing.T) {
 
 		i.exec("UPDATE idempotency_keys_inbox SET running = TRUE")
 		var results []settleResult
-		captureStreams(t, i.dsn, "settle", "shop", "late", "new", "-y", "--json").decode(t, &results)
-		if len(results) != 2 || results[0].Settled || results[0].ClaimedAt == nil || !results[1].Settled {
-			t.Errorf("got %+v, want only the second event to be settled", results)
+		mixed := captureStreams(t, i.dsn, "settle", "shop", "late", "new", "-y", "--json")
+		i.check(json.Unmarshal([]byte(mixed.stdout), &results))
+		if mixed.status != exitFailed || len(results) != 2 || results[0].Settled || results[0].ClaimedAt == nil || !results[1].Settled {
+			t.Errorf("got status %d and %+v, want 1, and only the second event to be settled", mixed.status, results)
 		}
 		i.run(lookupCase{
 			args: words("settle", "shop", "running", "newer", "-y"), status: exitFailed,
