@@ -126,7 +126,7 @@ func (s *settleCommand) review(command *cobra.Command, db *gorm.DB, source strin
 	var withoutKey, messages int64
 	var unknown []store.Key
 	for i, id := range ids {
-		isPaddedOrQuoted := strings.Trim(sanitize.Trim(id), `"'`) != id
+		isPaddedOrQuoted := unquoteID(sanitize.Trim(id)) != id
 		if s.yes && i >= maxCheckedWithYes && !isPaddedOrQuoted {
 			continue
 		}

@@ -114,7 +114,7 @@ func TestImportCanBeRepeated(t *testing.T) {
 	testdb.Each(t, func(t *testing.T) {
 		i := newIncident(t)
 		i.addFailure("shop", "padded ", "timeout")
-		args := slices.Concat(words("settle", "shop", "-y", "padded "), incidentIDs(599))
+		args := slices.Concat(words("settle", "shop", "-y", "padded ", `order "12"`), incidentIDs(598))
 		i.run(
 			lookupCase{args: args, want: words("Settled 600 events")},
 			lookupCase{args: args, want: words("Unchanged: 590 more events"), unwanted: words("Settled ")},

@@ -66,5 +66,8 @@ func TestKeysWithTheDigestImportedStayDuplicates(t *testing.T) {
 		a.requireOrders()
 		a.requireEmpty()
 		requireEqual(t, "Replayed", a.settle("stripe", "old")[0].Replayed, true)
+		value, _, err := idempotency.DoValue(a.db, "stripe", "old", []byte("body"), func(*gorm.DB) (int, error) { return 1, nil })
+		requireNoError(t, err)
+		requireEqual(t, "value", value, 0)
 	})
 }

@@ -213,6 +213,7 @@ func requireSettlingYieldsToACall(a *app) {
 	requireError(t, err, idempotency.ErrInFlight)
 	requireError(t, results[1].Err, idempotency.ErrInFlight)
 	requireNoError(t, errors.Join(results[0].Err, results[2].Err))
+	requireEqual(t, "failures", a.count("idempotency_keys_failures"), 0)
 	g.open()
 
 	requireNoError(t, a.Add(a.db, inbox.Message{Source: "mail", ID: "after", Body: []byte("any")}))
@@ -335,8 +336,12 @@ func raceSettling(a *app) {
 	for n := range 40 {
 		id := fmt.Sprint("race-", n)
 		ids = append(ids, id)
-		delivered := inBackground(func() error { return untilDecided(func() error { return deliveries[n%2](id) }) })
-		time.Sleep(time.Duration(n/4) * 300 * time.Microsecond) // This varies the winner.
+		headStart := time.Duration(n/4-3) * 500 * time.Microsecond // Each side needs one to win some of the races.
+		delivered := inBackground(func() error {
+			time.Sleep(headStart)
+			return untilDecided(func() error { return deliveries[n%2](id) })
+		})
+		time.Sleep(-headStart)
 		requireNoError(t, untilDecided(func() error { return settlements[n/2%2](id) }))
 		requireNoError(t, receive(t, delivered))
 	}
@@ -420,6 +425,24 @@ func TestSettledKeyOutlastsEveryResend(t *testing.T) {
 			requireNoError(t, err)
 			requireEqual(t, "retention with "+id, key.ExpiresAt.Sub(key.ClaimedAt).Round(time.Minute), want)
 		}
+	})
+}
+
+func TestShortRetentionDoesNotSweepASettledKey(t *testing.T) {
+	t.Parallel()
+	testdb.Each(t, func(t *testing.T) {
+		a := newApp(t, setup{plugin: idempotency.Config{Retention: 7 * day}})
+		a.settle(jobs, "settled")
+		sweeper := fixture.NewSweeper(t, a.db, idempotency.SweeperConfig{})
+		a.exec("UPDATE idempotency_keys SET claimed_at = " + a.fromNow(-60*day))
+		_, err := sweeper.Sweep(t.Context())
+		requireNoError(t, err)
+		requireEqual(t, "keys before their expiry", a.count("idempotency_keys"), 1)
+
+		a.exec("UPDATE idempotency_keys SET expires_at = " + a.fromNow(-day))
+		_, err = sweeper.Sweep(t.Context())
+		requireNoError(t, err)
+		requireEqual(t, "keys after their expiry", a.count("idempotency_keys"), 0)
 	})
 }
 

@@ -33,6 +33,10 @@ func libraryWrites(t *testing.T, node *gorm.DB) map[string]libraryWrite {
 		"Do":      func(db *gorm.DB, event string) error { return viaDo(db, event, "", readCounter).err },
 		"DoBatch": func(db *gorm.DB, event string) error { return viaDoBatch(db, event, "", readCounter).err },
 		"Add":     func(db *gorm.DB, event string) error { return in.Add(db, inbox.Message{Source: source, ID: event}) },
+		"Settle": func(db *gorm.DB, event string) error {
+			_, err := idempotency.Settle(t.Context(), db, source, event)
+			return err
+		},
 		"Forget": func(db *gorm.DB, event string) error {
 			err := idempotency.Forget(t.Context(), db, source, event)
 			if errors.Is(err, idempotency.ErrKeyNotFound) {
